@@ -292,7 +292,7 @@ pub(crate) fn libsignal(user: UserId) -> import::Device {
         let prekeys =
             ids.map(|id| if kind.is_kem() { signed(kind, id) } else { unsigned(kind, id) });
         let last_resort = kind.is_kem().then(|| signed(kind, FIRST_ID - 1));
-        PoolKeys { kind, one_time_prekeys: prekeys.collect(), last_resort, replace: false }
+        PoolKeys { kind, one_time_prekeys: prekeys.collect(), last_resort, ..PoolKeys::default() }
     };
 
     let key = with_type(PreKeyKind::X25519, identity.verifying_key().to_montgomery().as_bytes());

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
-	"database/sql"
+	"crypto/sha256"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net/http"
 	"net/url"
@@ -13,186 +16,287 @@ import (
 	"time"
 )
 
-const maxUploadBytes = 512 << 10
+const (
+	maxRequestBytes = 512 << 10
+	maxPrekeys      = 200 // So many of each kind fit into one request to Oncekey.
+	refillBelow     = 10  // An app that counts fewer one-time prekeys uploads new ones.
+	primaryDevice   = 1
+)
 
 var (
-	errBadUpload = errors.New("an upload must be JSON, with an identity key and at most 200 prekeys of each kind")
-	errNotFound  = errors.New("there is no such user or device")
+	errBadRequest = errors.New("the request is malformed")
+	errKeysDiffer = errors.New("the server has other keys than the app")
 )
 
 // Backend has no state of its own, so any number of instances can run.
-type Backend struct {
-	db      *sql.DB
-	oncekey Oncekey
-}
+type Backend struct{ store Store }
 
-// routes is the API of the apps, which the migration does not change.
+// routes has the endpoints of Signal's server that touch keys. docs/backend/signal.md explains them.
 func (b Backend) routes() http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("PUT /keys", endpoint(b.upload))
-	mux.Handle("GET /keys", endpoint(b.count))
-	mux.Handle("GET /keys/{user}", endpoint(b.fetch))
-	mux.Handle("DELETE /devices/{device}", endpoint(b.unlink))
-	return http.MaxBytesHandler(mux, maxUploadBytes)
+	mux.Handle("PUT /v2/keys", endpoint(b.upload))
+	mux.Handle("GET /v2/keys", endpoint(b.count))
+	mux.Handle("POST /v2/keys/check", endpoint(b.check))
+	mux.Handle("GET /v2/keys/{user}/{device}", endpoint(b.fetch))
+	mux.Handle("POST /v1/registration", endpoint(b.register))
+	mux.Handle("PUT /v1/devices/link", endpoint(b.link))
+	mux.Handle("DELETE /v1/devices/{device}", endpoint(b.unlink))
+	mux.Handle("PUT /v2/accounts/number", endpoint(b.changeNumber))
+	mux.Handle("DELETE /v1/accounts/me", endpoint(b.deleteAccount))
+	return http.MaxBytesHandler(mux, maxRequestBytes)
 }
 
-// storeOf may be outdated when it returns. That is harmless, because no prekey is in both stores.
-func (b Backend) storeOf(user User) Store {
-	if user.InOncekey {
-		return b.oncekey
+func (b Backend) upload(ctx context.Context, request Request) (any, error) {
+	var keys Keys
+	err := request.decode(&keys)
+	if err != nil || keys.IsRegistration() || max(len(keys.Curve), len(keys.Kyber)) > maxPrekeys {
+		return nil, errBadRequest
 	}
-	return Table{b.db}
-}
-
-func (b Backend) upload(request *http.Request, caller Address) (any, error) {
-	ctx := request.Context()
-	device, pools, err := parseUpload(request, caller)
-	if err != nil {
-		return nil, err
-	}
-	if err := signUp(ctx, b.db, caller.User); err != nil {
-		return nil, err
-	}
-
-	// Taking the time under the user's lock gives Oncekey the same order of writes as PostgreSQL,
-	// as far as the clocks of the instances agree.
-	var lockedAt time.Time
-	var inOncekey bool
-	err = withUser(ctx, b.db, caller.User, func(tx *sql.Tx, user User) (err error) {
-		lockedAt = time.Now()
-		inOncekey = user.InOncekey
-		if device, err = saveDevice(ctx, tx, user, device); err != nil {
-			return err
-		}
-		for _, kind := range kinds {
-			if pools[kind], err = keepUnseen(ctx, tx, user.ID, pools[kind]); err != nil {
-				return err
-			}
-		}
-		if inOncekey {
-			return nil
-		}
-		return insertPrekeys(ctx, tx, caller, pools)
-	})
-	if err != nil || !inOncekey {
-		return nil, err
-	}
-
-	// The prekeys now count as seen, so this is their only chance, even if the app hangs up.
-	// If it fails, senders can still reach the device, and its next count makes it refill.
-	update := Update{Pools: pools, Time: lockedAt}
-	if err := b.oncekey.Publish(context.WithoutCancel(ctx), device, update); err != nil {
-		slog.Warn("the one-time prekeys of an upload may be lost", "error", err)
-	}
-	return nil, nil
-}
-
-func parseUpload(request *http.Request, caller Address) (Device, Pools, error) {
-	var upload struct {
-		Device
-		Curve []Prekey `json:"preKeys"`
-		Kyber []Prekey `json:"pqPreKeys"`
-	}
-	err := json.NewDecoder(request.Body).Decode(&upload)
-	if err != nil || len(upload.IdentityKey) == 0 || max(len(upload.Curve), len(upload.Kyber)) > maxPrekeys {
-		return Device{}, nil, errBadUpload
-	}
-	upload.Address = caller // A device uploads only its own keys.
-	return upload.Device, Pools{Curve: upload.Curve, Kyber: upload.Kyber}, nil
+	return nil, b.store.Publish(ctx, request.caller(), keys, request.Time)
 }
 
 // count fails while the store is down. An answer of zero would make all apps upload in vain.
-func (b Backend) count(request *http.Request, caller Address) (any, error) {
-	user, err := readUser(request.Context(), b.db, caller.User)
-	if err != nil {
-		return nil, err
-	}
-	device, found := user.Devices[caller.DeviceID]
-	if !found {
-		return nil, errNotFound
-	}
-	counts, err := b.storeOf(user).Count(request.Context(), device)
-	return object{"count": counts[Curve], "pqCount": counts[Kyber]}, err
+func (b Backend) count(ctx context.Context, request Request) (any, error) {
+	inventory, err := b.store.Count(ctx, request.caller())
+	return object{"count": inventory.Pools.Of(Curve).Count, "pqCount": inventory.Pools.Of(Kyber).Count}, err
 }
 
-// fetch takes only the one-time prekeys from the store. PostgreSQL says which devices exist.
-func (b Backend) fetch(request *http.Request, caller Address) (any, error) {
-	user, err := readUser(request.Context(), b.db, request.PathValue("user"))
+// check compares the app's digest of its reusable keys with that of the keys that senders get.
+func (b Backend) check(ctx context.Context, request Request) (any, error) {
+	var body struct{ Digest Bytes }
+	if err := request.decode(&body); err != nil {
+		return nil, err
+	}
+	inventory, err := b.store.Count(ctx, request.caller())
 	if err != nil {
 		return nil, err
 	}
-	if len(user.Devices) == 0 {
-		return nil, errNotFound
-	}
-	taken, err := b.storeOf(user).Take(request.Context(), caller.User, user)
-	if err != nil {
-		slog.Warn("a sender gets no one-time prekeys", "error", err)
-	}
 
-	var bundles []object
-	for id, device := range user.Devices {
-		bundles = append(bundles, object{
-			"deviceId":       id,
-			"registrationId": device.RegistrationID,
-			"identityKey":    device.IdentityKey,
-			"signedPreKey":   device.SignedPrekey,
-			"preKey":         taken[PoolID{id, Curve}],
-			"pqPreKey":       cmp.Or(taken[PoolID{id, Kyber}], device.LastResort),
-		})
-	}
-	return object{"devices": bundles}, nil
-}
-
-// unlink removes a device of the caller's user. Senders stop getting it even if Oncekey is down.
-func (b Backend) unlink(request *http.Request, caller Address) (any, error) {
-	ctx := request.Context()
-	id, err := strconv.ParseUint(request.PathValue("device"), 10, 31)
-	if err != nil {
-		return nil, errNotFound
-	}
-	address := Address{User: caller.User, DeviceID: uint32(id)}
-
-	var lockedAt time.Time
-	var inOncekey bool
-	err = withUser(ctx, b.db, address.User, func(tx *sql.Tx, user User) error {
-		lockedAt = time.Now()
-		if _, found := user.Devices[address.DeviceID]; !found {
-			return nil
+	digest := sha256.New()
+	digest.Write(inventory.IdentityKey.Key)
+	for _, prekey := range []*Prekey{inventory.SignedPrekey, inventory.Pools.Of(Kyber).LastResort} {
+		if prekey == nil {
+			return nil, errKeysDiffer
 		}
-		inOncekey = user.InOncekey
-		if err := deleteDevice(ctx, tx, address); err != nil {
-			return err
-		}
-		_, err := tx.ExecContext(ctx, `INSERT INTO removals (user_id, device_id) VALUES ($1, $2)`,
-			address.User, address.DeviceID)
-		return err
-	})
-	if err != nil || !inOncekey {
-		return nil, err
+		digest.Write(binary.BigEndian.AppendUint64(nil, uint64(prekey.ID)))
+		digest.Write(prekey.Key)
 	}
-
-	if err := b.oncekey.Remove(context.WithoutCancel(ctx), address, lockedAt); err != nil {
-		slog.Warn("a removed device may stay in Oncekey until repeat-removals runs", "error", err)
+	if !bytes.Equal(digest.Sum(nil), body.Digest) {
+		return nil, errKeysDiffer
 	}
 	return nil, nil
 }
 
-// endpoint returns the body of its response, or nil if there is none.
-type endpoint func(request *http.Request, caller Address) (any, error)
+func (b Backend) fetch(ctx context.Context, request Request) (any, error) {
+	var devices []uint32
+	if request.PathValue("device") != "*" {
+		id, err := parseDeviceID(request.PathValue("device"))
+		if err != nil {
+			return nil, err
+		}
+		devices = []uint32{id}
+	}
+	user := request.PathValue("user")
+	bundles, err := b.store.Fetch(ctx, Address{request.ACI, request.DeviceID}, user, devices)
+	if err != nil {
+		return nil, err
+	}
+	if len(bundles) == 0 {
+		return nil, errNotFound
+	}
 
-func (handle endpoint) ServeHTTP(response http.ResponseWriter, request *http.Request) {
-	caller, ok := authenticate(request)
+	var reply []object
+	for _, bundle := range bundles {
+		curve, kyber := bundle.Pools.Of(Curve), bundle.Pools.Of(Kyber)
+		if isRunningOut(curve) || isRunningOut(kyber) {
+			wake(Address{user, bundle.ID})
+		}
+		reply = append(reply, object{
+			"deviceId":       bundle.ID,
+			"registrationId": bundle.RegistrationID,
+			"identityKey":    bundle.IdentityKey.Key,
+			"signedPreKey":   bundle.SignedPrekey,
+			"preKey":         curve.Prekey,
+			"pqPreKey":       cmp.Or(kyber.Prekey, kyber.LastResort),
+		})
+	}
+	return object{"devices": reply}, nil
+}
+
+// isRunningOut is true only if the fetch has taken a key. So nobody can wake a device again and
+// again through a pool that stays empty.
+func isRunningOut(pool Pool) bool {
+	return pool.Prekey != nil && pool.Count < refillBelow
+}
+
+// wake only prints: replace it with a silent push notification, on which the app counts its prekeys.
+func wake(device Address) {
+	fmt.Printf("wake %s %d\n", url.PathEscape(device.User), device.DeviceID)
+}
+
+// register leaves the account with only the calling phone, whether or not the account existed.
+func (b Backend) register(ctx context.Context, request Request) (any, error) {
+	registrations, err := request.decodeRegistrations()
+	if err != nil {
+		return nil, err
+	}
+	for user, keys := range registrations {
+		if err := b.setDevices(ctx, user, map[uint32]Keys{primaryDevice: keys}, request.Time); err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
+}
+
+func (b Backend) link(ctx context.Context, request Request) (any, error) {
+	registrations, err := request.decodeRegistrations()
+	if err != nil {
+		return nil, err
+	}
+	for user, keys := range registrations {
+		if err := b.store.Publish(ctx, Address{user, request.DeviceID}, keys, request.Time); err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
+}
+
+func (b Backend) unlink(ctx context.Context, request Request) (any, error) {
+	id, err := parseDeviceID(request.PathValue("device"))
+	if err != nil {
+		return nil, err
+	}
+	if err := b.store.Remove(ctx, Address{request.ACI, id}, request.Time); err != nil {
+		return nil, err
+	}
+	return nil, b.store.Remove(ctx, Address{request.PNI, id}, request.Time)
+}
+
+// changeNumber gets new keys for all devices of the account from its phone.
+func (b Backend) changeNumber(ctx context.Context, request Request) (any, error) {
+	var body struct {
+		PNI     string // A real backend looks this up, once it has verified the new number.
+		Devices map[uint32]Keys
+	}
+	if err := request.decode(&body); err != nil || body.PNI == "" {
+		return nil, errBadRequest
+	}
+	for _, keys := range body.Devices {
+		if !isCompleteRegistration(keys) {
+			return nil, errBadRequest
+		}
+	}
+	if err := b.setDevices(ctx, body.PNI, body.Devices, request.Time); err != nil || body.PNI == request.PNI {
+		return nil, err
+	}
+	return nil, b.setDevices(ctx, request.PNI, nil, request.Time)
+}
+
+// deleteAccount does not erase the users, because Oncekey would then refuse their identity keys for ever.
+func (b Backend) deleteAccount(ctx context.Context, request Request) (any, error) {
+	if err := b.setDevices(ctx, request.ACI, nil, request.Time); err != nil {
+		return nil, err
+	}
+	return nil, b.setDevices(ctx, request.PNI, nil, request.Time)
+}
+
+// setDevices registers the given devices of a user, and removes all others. If it fails halfway,
+// the app's retry completes it.
+func (b Backend) setDevices(ctx context.Context, user string, wanted map[uint32]Keys, at time.Time) error {
+	existing, err := b.store.Devices(ctx, user)
+	if err != nil {
+		return err
+	}
+	for _, device := range existing {
+		if _, stays := wanted[device.ID]; stays {
+			continue
+		}
+		if err := b.store.Remove(ctx, Address{user, device.ID}, at); err != nil {
+			return err
+		}
+	}
+	for id, keys := range wanted {
+		if err := b.store.Publish(ctx, Address{user, id}, keys, at); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Request comes from a device whose account has two identities: the ACI, which is permanent, and
+// the PNI of its phone number. Each is a user of its own in the Store.
+type Request struct {
+	*http.Request
+	ACI, PNI string
+	DeviceID uint32
+	Time     time.Time
+}
+
+// authenticate VERIFIES NOTHING: replace it with your account system.
+func authenticate(raw *http.Request) (request Request, ok bool) {
+	aci, aciErr := url.PathUnescape(raw.Header.Get("X-Aci"))
+	pni, pniErr := url.PathUnescape(raw.Header.Get("X-Pni"))
+	id, idErr := parseDeviceID(raw.Header.Get("X-Device"))
+	ok = errors.Join(aciErr, pniErr, idErr) == nil && aci != "" && pni != ""
+	return Request{Request: raw, ACI: aci, PNI: pni, DeviceID: id, Time: time.Now()}, ok
+}
+
+// caller returns the calling device, under the identity that the query names.
+func (r Request) caller() Address {
+	if r.URL.Query().Get("identity") == "pni" {
+		return Address{r.PNI, r.DeviceID}
+	}
+	return Address{r.ACI, r.DeviceID}
+}
+
+func (r Request) decode(body any) error {
+	if json.NewDecoder(r.Body).Decode(body) != nil {
+		return errBadRequest
+	}
+	return nil
+}
+
+// decodeRegistrations returns the keys of a new device for each of its two users.
+func (r Request) decodeRegistrations() (map[string]Keys, error) {
+	var body struct{ ACI, PNI Keys }
+	if r.decode(&body) != nil || !isCompleteRegistration(body.ACI) || !isCompleteRegistration(body.PNI) {
+		return nil, errBadRequest
+	}
+	return map[string]Keys{r.ACI: body.ACI, r.PNI: body.PNI}, nil
+}
+
+func isCompleteRegistration(keys Keys) bool {
+	return keys.IsRegistration() && keys.SignedPrekey != nil && keys.LastResort != nil
+}
+
+func parseDeviceID(text string) (uint32, error) {
+	id, err := strconv.ParseUint(text, 10, 31)
+	if err != nil {
+		return 0, errBadRequest
+	}
+	return uint32(id), nil
+}
+
+// endpoint returns the body of its response, or nil if there is none.
+type endpoint func(ctx context.Context, request Request) (any, error)
+
+func (handle endpoint) ServeHTTP(response http.ResponseWriter, raw *http.Request) {
+	request, ok := authenticate(raw)
 	if !ok {
-		http.Error(response, "the request needs the headers X-User and X-Device", http.StatusUnauthorized)
+		http.Error(response, "the request needs the headers X-Aci, X-Pni and X-Device", http.StatusUnauthorized)
 		return
 	}
 
-	body, err := handle(request, caller)
-	switch {
-	case errors.Is(err, errBadUpload), errors.Is(err, errNoSignedPrekey):
+	body, err := handle(raw.Context(), request)
+	switch status := statusOf(err); {
+	case errors.Is(err, errBadRequest):
 		http.Error(response, err.Error(), http.StatusBadRequest)
-	case errors.Is(err, errNotFound), errors.Is(err, sql.ErrNoRows):
+	case errors.Is(err, errNotFound):
 		http.Error(response, errNotFound.Error(), http.StatusNotFound)
+	case errors.Is(err, errKeysDiffer):
+		http.Error(response, err.Error(), http.StatusConflict)
+	case status == http.StatusUnprocessableEntity, status == http.StatusTooManyRequests:
+		http.Error(response, err.Error(), status)
 	case err != nil:
 		slog.Error("a request failed", "error", err)
 		http.Error(response, "the keys are unavailable; try again later", http.StatusServiceUnavailable)
@@ -203,14 +307,4 @@ func (handle endpoint) ServeHTTP(response http.ResponseWriter, request *http.Req
 		response.Header().Set("Cache-Control", "no-store") // A cache would hand out a prekey twice.
 		_ = json.NewEncoder(response).Encode(body)
 	}
-}
-
-// authenticate VERIFIES NOTHING: replace it with your own authentication.
-func authenticate(request *http.Request) (caller Address, ok bool) {
-	user, err := url.PathUnescape(request.Header.Get("X-User"))
-	if err != nil || user == "" {
-		return Address{}, false
-	}
-	device, err := strconv.ParseUint(request.Header.Get("X-Device"), 10, 31)
-	return Address{User: user, DeviceID: uint32(device)}, err == nil
 }

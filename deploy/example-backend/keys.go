@@ -1,9 +1,38 @@
 package main
 
 import (
-	"bytes"
 	"context"
+	"encoding/base64"
+	"errors"
+	"strings"
+	"time"
 )
+
+// Store keeps the devices and their keys. A write has the time at which the backend took the
+// request, so however late it arrives, it undoes no later one.
+type Store interface {
+	Publish(ctx context.Context, device Address, keys Keys, at time.Time) error
+	Count(ctx context.Context, device Address) (Inventory, error)
+	Fetch(ctx context.Context, sender Address, user string, devices []uint32) ([]Bundle, error)
+	Remove(ctx context.Context, device Address, at time.Time) error
+	Devices(ctx context.Context, user string) ([]Device, error)
+}
+
+var errNotFound = errors.New("there is no such user or device")
+
+func ignoreNotFound(err error) error {
+	if errors.Is(err, errNotFound) {
+		return nil
+	}
+	return err
+}
+
+type object = map[string]any
+
+type Address struct {
+	User     string
+	DeviceID uint32
+}
 
 // Kind is a kind of one-time prekey, named as in Oncekey.
 type Kind string
@@ -13,58 +42,74 @@ const (
 	Kyber Kind = "ml-kem-1024"
 )
 
-var kinds = []Kind{Curve, Kyber}
-
-// maxPrekeys of each kind fit into one request to Oncekey, which may have 512 KiB.
-const maxPrekeys = 200
-
 // Prekey is a public key as libsignal serializes it.
 type Prekey struct {
 	ID        uint32 `json:"id"`
-	Key       []byte `json:"key"`
-	Signature []byte `json:"signature,omitempty"`
+	Key       Bytes  `json:"key"`
+	Signature Bytes  `json:"signature,omitempty"`
 }
 
-// Pools holds one-time prekeys of one device.
-type Pools map[Kind][]Prekey
+// Bytes reads both the base64 of the apps and the base64url of Oncekey. It is written as base64,
+// which Oncekey accepts too.
+type Bytes []byte
 
-type Address struct {
-	User     string `json:"-"`
-	DeviceID uint32 `json:"deviceId"`
+var toBase64URL = strings.NewReplacer("+", "-", "/", "_", "=", "")
+
+func (b *Bytes) UnmarshalText(text []byte) (err error) {
+	*b, err = base64.RawURLEncoding.DecodeString(toBase64URL.Replace(string(text)))
+	return err
 }
 
-// Device has the keys that every sender gets. They stay in PostgreSQL.
+// Keys is what an app sends. Only a registration has an identity key and a registration id.
+// An upload has any of the other fields, and what it leaves out stays as it is.
+type Keys struct {
+	IdentityKey    Bytes    `json:"identityKey"`
+	RegistrationID uint32   `json:"registrationId"`
+	SignedPrekey   *Prekey  `json:"signedPreKey"`
+	LastResort     *Prekey  `json:"pqLastResortPreKey"`
+	Curve          []Prekey `json:"preKeys"`
+	Kyber          []Prekey `json:"pqPreKeys"`
+}
+
+func (k Keys) IsRegistration() bool {
+	return len(k.IdentityKey) > 0
+}
+
+// The remaining types are Oncekey's replies.
+
 type Device struct {
-	Address
-	RegistrationID uint32  `json:"registrationId"`
-	IdentityKey    []byte  `json:"identityKey"`
-	SignedPrekey   *Prekey `json:"signedPreKey"`
-	LastResort     *Prekey `json:"pqLastResortPreKey,omitempty"`
+	ID             uint32              `json:"device"`
+	RegistrationID uint32              `json:"registration_id"`
+	IdentityKey    struct{ Key Bytes } `json:"identity_key"`
+	SignedPrekey   *Prekey             `json:"signed_prekey"`
 }
 
-// isInstallation reports whether the values are those of the app that is installed now.
-// That app cannot decrypt with the prekeys of an earlier installation.
-func (d Device) isInstallation(identityKey []byte, registrationID uint32) bool {
-	return bytes.Equal(d.IdentityKey, identityKey) && d.RegistrationID == registrationID
+type Inventory struct {
+	Device
+	Pools Pools `json:"pools"`
 }
 
-// Taken has the one-time prekeys for one sender.
-type Taken map[PoolID]*Prekey
-
-type PoolID struct {
-	DeviceID uint32
-	Kind     Kind
+type Bundle struct {
+	Device
+	Pools Pools `json:"one_time_prekeys"`
 }
 
-// Store hands out one-time prekeys. It is either the Table or Oncekey.
-type Store interface {
-	Count(ctx context.Context, device Device) (map[Kind]int, error)
-	// Take removes one prekey of each kind, if there is one, from each device of the user.
-	Take(ctx context.Context, sender string, user User) (Taken, error)
+// Pool describes a device's one-time prekeys of one kind.
+type Pool struct {
+	Kind       Kind    `json:"kind"`
+	Count      int     `json:"count"`
+	Prekey     *Prekey `json:"prekey"` // The key that a fetch has taken, if any.
+	LastResort *Prekey `json:"last_resort"`
 }
 
-type User struct {
-	ID        string
-	InOncekey bool
-	Devices   map[uint32]Device
+type Pools []Pool
+
+// Of returns an empty pool for a kind that is not listed.
+func (pools Pools) Of(kind Kind) Pool {
+	for _, pool := range pools {
+		if pool.Kind == kind {
+			return pool
+		}
+	}
+	return Pool{Kind: kind}
 }

@@ -7,109 +7,67 @@ import (
 	"time"
 )
 
-// Oncekey is the new Store. It has no state.
+// Oncekey is the Store of all devices and keys. It has no state.
 type Oncekey struct{ client *Client }
 
-type object = map[string]any
-
-// Update adds one-time prekeys to the pools of a device, or replaces the pools with them.
-type Update struct {
-	Pools   Pools
-	Replace bool
-	// When the backend read the device from its database. However late the update arrives, it
-	// undoes no later one.
-	Time time.Time
-}
-
-// Publish always sends the device's other keys too. So it also registers a device that is new,
-// was reinstalled, or was lost in a restore.
-func (o Oncekey) Publish(ctx context.Context, device Device, update Update) error {
-	pools, replace := update.Pools, update.Replace
+// Publish registers a device, or changes its keys. As in Signal, new one-time prekeys replace the
+// waiting ones of their kind, and a registration empties both pools.
+func (o Oncekey) Publish(ctx context.Context, device Address, keys Keys, at time.Time) error {
+	pool := func(kind Kind, prekeys []Prekey, lastResort *Prekey) object {
+		replace := len(prekeys) > 0 || keys.IsRegistration()
+		return object{"kind": kind, "one_time_prekeys": prekeys, "replace": replace, "last_resort": lastResort}
+	}
 	body := object{
-		"time":                 update.Time.UnixMilli(),
-		"identity_key":         object{"kind": "curve25519", "key": device.IdentityKey},
-		"replace_identity_key": true, // The backend has already accepted this identity key.
-		"registration_id":      device.RegistrationID,
-		"signed_prekey":        device.SignedPrekey,
-		"pools": []object{
-			{"kind": Curve, "one_time_prekeys": pools[Curve], "replace": replace},
-			{"kind": Kyber, "one_time_prekeys": pools[Kyber], "replace": replace, "last_resort": device.LastResort},
-		},
+		"time":          at.UnixMilli(),
+		"signed_prekey": keys.SignedPrekey,
+		"pools":         []object{pool(Curve, keys.Curve, nil), pool(Kyber, keys.Kyber, keys.LastResort)},
 	}
-	err := o.client.Do(ctx, Call{Method: "POST", Path: devicePath(device.Address) + "/keys", Body: body})
-	return ignoreStale(err)
+	if keys.IsRegistration() {
+		body["identity_key"] = object{"kind": "curve25519", "key": keys.IdentityKey}
+		body["replace_identity_key"] = true // The backend has verified who owns the account.
+		body["registration_id"] = keys.RegistrationID
+	}
+	return o.client.Do(ctx, Call{Method: "POST", Path: devicePath(device) + "/keys", Body: body})
 }
 
-// Count finds no prekeys if Oncekey lacks this installation, which makes the app upload some.
-func (o Oncekey) Count(ctx context.Context, device Device) (map[Kind]int, error) {
-	var reply struct {
-		installation
-		Pools []struct {
-			Kind  Kind
-			Count int
-		}
-	}
-	err := o.client.Do(ctx, Call{Method: "GET", Path: devicePath(device.Address) + "/keys", Reply: &reply})
-	if err != nil {
-		return nil, ignoreUnknown(err)
-	}
-
-	counts := map[Kind]int{}
-	if device.isInstallation(reply.IdentityKey.Key, reply.RegistrationID) {
-		for _, pool := range reply.Pools {
-			counts[pool.Kind] = pool.Count
-		}
-	}
-	return counts, nil
+// Count also returns the signed and the last-resort prekey, for the key check.
+func (o Oncekey) Count(ctx context.Context, device Address) (Inventory, error) {
+	var reply Inventory
+	err := o.client.Do(ctx, Call{Method: "GET", Path: devicePath(device) + "/keys?list=reusable_keys", Reply: &reply})
+	return reply, err
 }
 
-func (o Oncekey) Take(ctx context.Context, sender string, user User) (Taken, error) {
-	var reply struct{ Bundles []oncekeyBundle }
-	path := "/v1/users/" + url.PathEscape(user.ID) + "/bundles"
-	call := Call{Method: "POST", Path: path, OnBehalfOf: sender, Body: object{"kinds": kinds}, Reply: &reply}
-	if err := o.client.Do(ctx, call); err != nil {
-		return nil, ignoreUnknown(err)
-	}
-
-	taken := Taken{}
-	for _, bundle := range reply.Bundles {
-		// After a lost request or a restore, Oncekey may have an earlier installation.
-		if !user.Devices[bundle.Device].isInstallation(bundle.IdentityKey.Key, bundle.RegistrationID) {
-			continue
-		}
-		for _, entry := range bundle.OneTimePrekeys {
-			if prekey := entry.Prekey; entry.Status == "issued" {
-				taken[PoolID{bundle.Device, entry.Kind}] = &Prekey{prekey.ID, prekey.Key, prekey.Signature}
-			}
-		}
-	}
-	return taken, nil
+// Fetch takes a prekey of each kind from the given devices, or from all if devices is nil.
+// Without a quorum, the bundles have no one-time prekeys, but they still start sessions.
+func (o Oncekey) Fetch(ctx context.Context, sender Address, user string, devices []uint32) ([]Bundle, error) {
+	var reply struct{ Bundles []Bundle }
+	err := o.client.Do(ctx, Call{
+		Method:       "POST",
+		Path:         userPath(user) + "/bundles",
+		Body:         object{"kinds": []Kind{Curve, Kyber}, "devices": devices},
+		OnBehalfOf:   &sender,
+		AcceptsStale: true,
+		Reply:        &reply,
+	})
+	return reply.Bundles, err
 }
 
 // Remove removes the device that had the address at the given time, and none that was linked later.
-func (o Oncekey) Remove(ctx context.Context, address Address, at time.Time) error {
-	path := fmt.Sprintf("%s?time=%d", devicePath(address), at.UnixMilli())
-	return ignoreStale(o.client.Do(ctx, Call{Method: "DELETE", Path: path}))
+func (o Oncekey) Remove(ctx context.Context, device Address, at time.Time) error {
+	path := fmt.Sprintf("%s?time=%d", devicePath(device), at.UnixMilli())
+	return o.client.Do(ctx, Call{Method: "DELETE", Path: path})
 }
 
-func devicePath(address Address) string {
-	return fmt.Sprintf("/v1/users/%s/devices/%d", url.PathEscape(address.User), address.DeviceID)
+func (o Oncekey) Devices(ctx context.Context, user string) ([]Device, error) {
+	var reply struct{ Devices []Device }
+	err := o.client.Do(ctx, Call{Method: "GET", Path: userPath(user), Reply: &reply})
+	return reply.Devices, ignoreNotFound(err)
 }
 
-type installation struct {
-	IdentityKey    struct{ Key base64URL } `json:"identity_key"`
-	RegistrationID uint32                  `json:"registration_id"`
+func userPath(user string) string {
+	return "/v1/users/" + url.PathEscape(user)
 }
 
-type oncekeyBundle struct {
-	installation
-	Device         uint32
-	OneTimePrekeys []struct {
-		Kind   Kind
-		Status string
-		Prekey struct {
-			ID             uint32
-			Key, Signature base64URL
-		}
-	} `json:"one_time_prekeys"`
+func devicePath(device Address) string {
+	return fmt.Sprintf("%s/devices/%d", userPath(device.User), device.DeviceID)
 }

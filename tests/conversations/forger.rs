@@ -1,11 +1,11 @@
 //! Reads and writes envelopes with nothing but an identity key.
 
 use oncekey_client::internal::Device;
-use oncekey_types::{ByteString, TimestampMs};
+use oncekey_types::{ByteString, PreKeyKind, TimestampMs};
 use oncekey_x3dh::{
     AppAd, Bundle, Expectations, Suite, envelope,
     keys::{KemPreKeyId, KemPreKeyKind, KemPreKeyPublic, Signature, SignedPreKeyPublic},
-    prekey::{KemPreKey, SignedPreKey},
+    prekey::{BatchSignature, KemPreKey, SignedPreKey},
     ratchet::Ratchet,
 };
 
@@ -43,11 +43,17 @@ pub(crate) fn begin_session(
     })
 }
 
-/// Leaves out the one-time prekeys, which an attacker does not need.
+/// Leaves out the one-time prekey of X25519, which an attacker does not need.
 pub(crate) fn parse_bundle(owner: &Device, fetched: oncekey_api::bundle::Bundle) -> Bundle {
     let signature = |bytes: &ByteString| Signature::from_bytes(bytes.to_array().unwrap());
-    let signed = fetched.signed_prekey.unwrap();
-    let kem = signed.kem.unwrap();
+    let signed = fetched.signed_prekey.clone().unwrap();
+    let (id, kind, kem) = match fetched.issued(PreKeyKind::MlKem1024) {
+        Some(kem) => (KemPreKeyId::one_time(kem.id), KemPreKeyKind::OneTime, kem),
+        None => {
+            let kem = fetched.last_resort(PreKeyKind::MlKem1024).unwrap();
+            (KemPreKeyId::last_resort(signed.id), KemPreKeyKind::LastResort, kem)
+        }
+    };
     Bundle {
         owner: owner.address().clone(),
         identity: *owner.identity().public(),
@@ -61,10 +67,10 @@ pub(crate) fn parse_bundle(owner: &Device, fetched: oncekey_api::bundle::Bundle)
         },
         one_time_prekey: None,
         kem_prekey: Some(KemPreKey {
-            id: KemPreKeyId::last_resort(signed.id),
-            kind: KemPreKeyKind::LastResort,
+            id,
+            kind,
             key: KemPreKeyPublic::from_bytes(&kem.key.0).unwrap(),
-            signature: signature(&kem.signature).into(),
+            signature: BatchSignature::from_bytes(&kem.signature.0).unwrap(),
         }),
     }
 }

@@ -4,6 +4,7 @@
 mod access_keys;
 mod backups_and_splits;
 mod book;
+mod class;
 mod commands;
 mod compose;
 mod connection_flood;

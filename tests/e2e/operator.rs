@@ -135,9 +135,9 @@ async fn restore(backup: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limit_that_differs_between_nodes_is_reported() -> Result<()> {
-    let variable = "ONCEKEY_POLICY_PER_TARGET_CAPACITY";
+    let variable = "ONCEKEY_POLICY_PER_CALLER_CAPACITY";
     let cluster = small().variable(NodeId(2), variable, "7").start().await?;
-    let problem = "problem: policy.per_target_capacity must be the same on all nodes: it is \
+    let problem = "problem: policy.per_caller_capacity must be the same on all nodes: it is \
                    0 on nodes 1 and 3; 7 on node 2";
     wait::until(LIMIT, "the difference to be reported", async || {
         let status = program::status(&cluster.admin(NodeId(1))).await?;

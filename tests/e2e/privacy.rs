@@ -212,9 +212,7 @@ impl Week {
     fn pairs_on_the_disks(&self) -> Result<[Pairs; 2]> {
         let mut tags = HashMap::new();
         for pair @ [one, two] in all_pairs() {
-            for tag in [caller_tag(one, two), caller_tag(two, one)] {
-                tags.extend([(tag.to_be_bytes(), pair), (tag.to_le_bytes(), pair)]);
-            }
+            tags.extend([(caller_tag(one, two), pair), (caller_tag(two, one), pair)]);
         }
         // Most bytes begin neither a name nor a tag, and a debug build must pass them quickly.
         let mut is_start = vec![false; 1 << 16];
@@ -230,7 +228,7 @@ impl Week {
             for window in bytes.windows(CALLER_WITHIN).filter(|window| is_start[start(window)]) {
                 let is_named = |user: &&str| has(window, user) && !has_key_of(window, user);
                 found[0].extend(all_pairs().filter(|pair| pair.iter().all(is_named)));
-                found[1].extend(tags.get(&window[..8]));
+                found[1].extend(tags.get(&window[..6]));
             }
         }
         Ok(found)
@@ -339,15 +337,15 @@ fn has_key_of(bytes: &[u8], user: &str) -> bool {
     bytes.windows(end_of_hash.len()).any(|window| window == end_of_hash)
 }
 
-/// The hash under which the state machine keeps the rate limit of `caller` for fetches of `user`.
-fn caller_tag(user: &str, caller: &str) -> u64 {
+/// The hash with which the names of all token buckets of `caller` for the devices of `user` begin.
+fn caller_tag(user: &str, caller: &str) -> [u8; 6] {
     let mut hash = Sha256::new();
     for part in ["Oncekey v1 caller", user, caller] {
         hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
         hash.update(part);
     }
     let hash = hash.finalize();
-    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
+    std::array::from_fn(|at| hash[at])
 }
 
 /// All files in a folder and below, with long runs of zeros left out.

@@ -242,7 +242,7 @@ async fn rules_for(cluster: &Cluster, name: &str) -> Result<Release> {
     let registration = wait::until(LIMIT, "the new user to be read", async || {
         let user = Http::default().request(Method::GET, &url).await?.parse::<User>();
         let device = user.and_then(|mut user| user.devices.pop().context("there is no device"));
-        Ok(device.map(|device| device.registration).into())
+        Ok(device.map(|device| device.installation).into())
     });
     let is_later = registration.await?.0 == LATER_REGISTRATION;
     Ok(if is_later { Release::Later } else { Release::Earlier })

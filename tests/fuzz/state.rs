@@ -11,7 +11,7 @@ use oncekey_state_machine::{
         PutAccessKey, Release, RemoveDevice, Sweep, TlogList, TlogStep, Token,
     },
     fuzzing::record_again,
-    query::{self, Query},
+    query::{self, Listing, Query},
     snapshot::{self, Content},
     split::{self, Export},
     state::MemoryState,
@@ -29,7 +29,6 @@ use crate::{
 const POLICY: Policy = Policy {
     retry_window_ms: 600_000,
     per_caller: BucketPolicy { capacity: 6, refill_ms: 600_000 },
-    per_target: BucketPolicy { capacity: 600, refill_ms: 1000 },
     account_key_reset_wait_ms: 1000,
     device_expiry_ms: 86_400_000,
 };
@@ -154,8 +153,12 @@ pub(crate) fn run_entry(data: &[u8]) {
     }
     let mut state = STATE.clone();
     state.commit(applied.changes);
-    let query =
-        Query::Summary { user: bob(), device: DeviceId(1), now: NOW.to_seconds(), with_ids: true };
+    let query = Query::Summary {
+        user: bob(),
+        device: DeviceId(1),
+        now: NOW.to_seconds(),
+        list: Listing::IDS,
+    };
     query::answer(&state, &query).expect("the state can be read");
 
     // A shard that owns everybody refuses every ingest. Other commands are left out, because a

@@ -123,7 +123,7 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
     let fetched = json!({
         "user": "bob", "device_list_seq": 1, "repeated": false, "as_of": null,
         "bundles": [{
-            "device": 1, "registration": 7, "identity_key": identity(), "signed_prekey": spk(),
+            "device": 1, "installation": 7, "identity_key": identity(), "signed_prekey": spk(),
             "one_time_prekeys": [{"kind": "x25519", "status": "issued", "prekey": opk()}],
         }],
     });
@@ -138,14 +138,14 @@ pub(crate) fn reply_bodies() -> Vec<Vec<u8>> {
             "pools": pools,
         }),
         json!({
-            "identity_key": identity(), "signed_prekey": 12, "signed_prekey_age_ms": 1000,
+            "identity_key": identity(), "signed_prekey_id": 12, "signed_prekey_age_ms": 1000,
             "pools": pools, "last_write": NOW, "access_key": {"time": NOW, "hash": KEY},
             "device_list_seq": 1, "account_key_reset": {"device": 2, "at": NOW},
         }),
         json!({
             "user": "bob", "device_list": list(), "as_of": null,
             "devices": [{
-                "device": 1, "registration": 7, "last_active": 1_790_000_000, "identity_key": identity(),
+                "device": 1, "installation": 7, "last_active": 1_790_000_000, "identity_key": identity(),
                 "authentication_key": KEY, "authentication_signature": SIGNATURE,
             }],
         }),

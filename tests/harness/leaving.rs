@@ -114,7 +114,7 @@ impl Name<'_> {
         let fetched = self.accepted(&fetch, |reply: &Fetched| reply.as_of.is_none()).await?;
         let [bundle] = &fetched.bundles[..] else { bail!("not one bundle: {fetched:?}") };
         self.check_prekey(&fetched, 1)?;
-        let key = self.replace_access_key(&mut device, bundle.registration, &fetch).await?;
+        let key = self.replace_access_key(&mut device, bundle.installation, &fetch).await?;
         self.expect_keys_skipped(&mut device, &register).await?;
         let unsent = device.put_access_key(&AccessKey::from_bytes(self.rng.random()))?;
 

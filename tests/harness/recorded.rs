@@ -136,12 +136,12 @@ fn answered(call: &Call, reply: &[u8], route: &ResponseRoute) -> Option<Outcome>
         }
         Call::Remove { .. } => Outcome::Removed { at },
         Call::Count { .. } => {
-            let KeyCounts { identity_key, signed_prekey, last_write, pools, .. } =
+            let KeyCounts { identity_key, signed_prekey_id, last_write, pools, .. } =
                 from_slice(reply).ok()?;
             Outcome::Counted {
                 at,
                 identity: (&identity_key).into(),
-                spk: signed_prekey?,
+                spk: signed_prekey_id?,
                 last_write,
                 counts: counts(&pools),
                 ids: pools.into_iter().filter_map(|pool| Some((pool.kind, pool.ids?))).collect(),
@@ -164,7 +164,7 @@ fn bundle(bundle: &WireBundle, one_time: &BundledPreKey) -> Option<Bundle> {
     };
     Some(Bundle {
         device: bundle.device,
-        registration: bundle.registration,
+        registration: bundle.installation,
         identity: (&bundle.identity_key).into(),
         spk: bundle.signed_prekey.as_ref()?.into(),
         kind,

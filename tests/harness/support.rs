@@ -31,7 +31,6 @@ pub fn small() -> Builder {
     crate::builder()
         .shards(2)
         .set("policy.per_caller_capacity", 0)
-        .set("policy.per_target_capacity", 0)
         .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
         .set("raft.log_entries_max", 30)
 }

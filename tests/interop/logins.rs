@@ -18,7 +18,7 @@ use oncekey_types::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::{LIMIT, browser::Browser, device, expect_log_line, provider::Provider, small};
+use crate::support::{LIMIT, browser::Browser, device, expect_log_line, provider::Provider};
 
 /// A subject as Auth0 has them, which must be encoded in a path.
 const BOB: &str = "auth0|bob";
@@ -41,13 +41,18 @@ async fn fetch(endpoint: &str, token: &str, on_behalf_of: Option<&str>) -> Resul
     http.json(Method::POST, &url, &headers, &json!({})).await
 }
 
+fn prekey(fetched: &Value) -> Result<&Value> {
+    let prekey = fetched.pointer("/bundles/0/one_time_prekeys/0/prekey");
+    prekey.with_context(|| format!("there is no one-time prekey in {fetched}"))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and oidc-provider"]
 async fn nodes_find_the_keys_of_a_provider_and_serve_its_users_and_their_backend() -> Result<()> {
     let mut provider = Provider::start().await?;
     let backend = BackendKey::generate();
-    let cluster =
-        provider.trusted_by(small()).set("auth.backend_keys", backend.hash()).start().await?;
+    let cluster = provider.trusted_by(oncekey_harness::builder());
+    let cluster = cluster.set("auth.backend_keys", backend.hash()).start().await?;
     publish(&cluster, &mut provider).await?;
     let [one, two, three] = [1, 2, 3].map(|node| cluster.endpoint(NodeId(node)));
 
@@ -55,8 +60,8 @@ async fn nodes_find_the_keys_of_a_provider_and_serve_its_users_and_their_backend
     let first: Value = fetch(&one, backend.expose(), Some("alice")).await?.parse()?;
     let retry: Value = fetch(&two, &alice, None).await?.parse()?;
     let carols: Value = fetch(&three, backend.expose(), Some("carol")).await?.parse()?;
-    ensure!(retry["repeated"] == true && retry["bundles"] == first["bundles"], "{retry}");
-    ensure!(carols["repeated"] == false && carols["bundles"] != first["bundles"], "{carols}");
+    ensure!(retry["repeated"] == true && prekey(&retry)? == prekey(&first)?, "{retry}");
+    ensure!(carols["repeated"] == false && prekey(&carols)? != prekey(&first)?, "{carols}");
     let refused = fetch(&one, &alice, Some("carol")).await?;
     ensure!(refused.status == StatusCode::FORBIDDEN, "{}", refused.text());
 

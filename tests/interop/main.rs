@@ -14,6 +14,7 @@ mod load_balancer;
 mod logins;
 mod migration;
 mod mls_page;
+mod opaque;
 mod openmls;
 mod prekeys_js;
 mod proxies;

@@ -13,7 +13,7 @@ use axum::{
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::{browser::Browser, file, node::Project, provider::Provider, small};
+use crate::support::{browser::Browser, file, node::Project, provider::Provider};
 
 /// Serves the page, and scripts from the first of the `folders` that has them. Returns its origin.
 async fn serve(folders: [PathBuf; 2]) -> Result<String> {
@@ -46,8 +46,8 @@ async fn a_page_on_another_origin_makes_a_group_and_its_tabs_share_a_device() ->
     let project = Project::new("mls").await?;
     let origin = serve([project.path().to_owned(), file("target/clients")]).await?;
     let mut provider = Provider::start().await?;
-    let cluster = provider.trusted_by(small()).set("http.allowed_origins", vec![&*origin]);
-    let mut cluster = cluster.set("policy.low_watermark", 1).start().await?;
+    let cluster = provider.trusted_by(oncekey_harness::builder());
+    let mut cluster = cluster.set("http.allowed_origins", vec![&*origin]).start().await?;
     let (alice, bob) = (provider.user_token("alice").await?, provider.user_token("bob").await?);
     let login = json!([cluster.endpoints(), {"alice": alice, "bob": bob}]);
     let browser = Browser::start().await?;
@@ -61,13 +61,13 @@ async fn a_page_on_another_origin_makes_a_group_and_its_tabs_share_a_device() ->
     }
     call(&browser, "startAllTabs", json!([])).await?;
     let seen = call(&browser, "settled", json!([2])).await?;
-    ensure!(seen == json!({"made": 7, "listening": 1, "waiting": 1}), "{seen}");
+    ensure!(seen == json!({"made": 24, "listening": 1, "waiting": 1}), "{seen}");
 
     // Alice writes from the second tab, and Bob reads in the first. Whichever listens refills the
     // pool, once.
     let invitation = call(&browser, "invite", json!(["Hello group!", 3])).await?;
     let seen = call(&browser, "settled", json!([2])).await?;
-    ensure!(seen == json!({"made": 11, "listening": 1, "waiting": 1}), "{seen}");
+    ensure!(seen == json!({"made": 28, "listening": 1, "waiting": 1}), "{seen}");
     browser.switch_to(&tabs[0]).await?;
     let text = call(&browser, "read", json!([invitation])).await?;
     ensure!(text == "Hello group!", "{text}");
@@ -81,7 +81,7 @@ async fn a_page_on_another_origin_makes_a_group_and_its_tabs_share_a_device() ->
     browser.switch_to(&tabs[left]).await?;
     let invitation = call(&browser, "invite", json!(["Hello again!", 3])).await?;
     let seen = call(&browser, "settled", json!([1])).await?;
-    ensure!(seen == json!({"made": 15, "listening": 1, "waiting": 0}), "{seen}");
+    ensure!(seen == json!({"made": 32, "listening": 1, "waiting": 0}), "{seen}");
     let text = call(&browser, "read", json!([invitation])).await?;
     ensure!(text == "Hello again!", "{text}");
     browser.close().await?;

@@ -20,7 +20,7 @@ use crate::support::{
     LIMIT, file,
     node::{Project, Script},
     program::succeeds,
-    small, volumes,
+    volumes,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,20 +45,22 @@ async fn the_programs_of_the_guides_print_what_the_guides_say_also_with_a_later_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and libsignal"]
 async fn two_users_of_libsignal_write_to_each_other_while_a_leader_is_killed() -> Result<()> {
-    play("libsignal.mjs", "libsignal", small).await
+    play("libsignal.mjs", "libsignal", oncekey_harness::builder).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and ts-mls"]
 async fn users_of_mls_make_groups_of_key_packages_while_a_leader_is_killed() -> Result<()> {
-    play("mls.mjs", "mls", || small().set("policy.low_watermark", 0)).await
+    play("mls.mjs", "mls", oncekey_harness::builder).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and libsignal"]
 async fn a_device_keeps_its_keys_through_crashes_reinstalls_and_a_restore() -> Result<()> {
+    // The script empties pools to see that the device has every private key. Rationing allows that
+    // only for pools below the default low watermark.
     play("device.mjs", "libsignal", || {
-        small().nodes(1).set("policy.low_watermark", 1).set("http.address_units_per_s", 0)
+        oncekey_harness::builder().nodes(1).set("policy.low_watermark", 1)
     })
     .await
 }
@@ -67,9 +69,7 @@ async fn a_device_keeps_its_keys_through_crashes_reinstalls_and_a_restore() -> R
 #[ignore = "needs Node.js and libsignal"]
 async fn a_device_follows_events_and_gets_past_limits_and_failing_nodes() -> Result<()> {
     play("network.mjs", "libsignal", || {
-        oncekey_harness::builder()
-            .set("policy.signed_prekey_due_ms", 3000)
-            .set("http.address_units_per_s", 0)
+        oncekey_harness::builder().set("policy.signed_prekey_due_ms", 3000)
     })
     .await
 }
@@ -77,10 +77,7 @@ async fn a_device_follows_events_and_gets_past_limits_and_failing_nodes() -> Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js and libsignal"]
 async fn contacts_use_access_keys_and_never_their_tokens_instead() -> Result<()> {
-    play("access_keys.mjs", "libsignal", || {
-        oncekey_harness::builder().nodes(1).set("policy.low_watermark", 1)
-    })
-    .await
+    play("access_keys.mjs", "libsignal", || oncekey_harness::builder().nodes(1)).await
 }
 
 #[tokio::test]

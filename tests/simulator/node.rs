@@ -260,7 +260,6 @@ impl Machine {
         config.addresses.units.per_s = 0;
         config.http.caller_units.per_s = 0;
         config.node.policy.per_caller.capacity = 0;
-        config.node.policy.per_target.capacity = 0;
         config.tlog = Some(self.witness.for_nodes()?);
         config.node.environment = self.environment();
         Ok(config)

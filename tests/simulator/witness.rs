@@ -69,7 +69,7 @@ impl Witness {
 
     /// What runs on the host.
     pub(crate) async fn run(self: Arc<Self>, sockets: Sockets) -> turmoil::Result {
-        let listener = sockets.bind(([0; 4], PORT).into(), None).await?;
+        let listener = sockets.bind(([0; 4], PORT).into()).await?;
         loop {
             let (stream, _) = listener.accept().await?;
             let witness = Arc::clone(&self);

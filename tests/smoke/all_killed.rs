@@ -44,7 +44,7 @@ async fn everything_acknowledged_survives_the_death_of_all_nodes() -> Result<()>
             Err(error) => return Err(error.into()),
         };
         ensure!(usize::try_from(published.x25519.count)? == LARGE_POOL, "{published:?}");
-        let spk = bob.devices[0].status().await?.server.signed_prekey;
+        let spk = bob.devices[0].status().await?.server.signed_prekey_id;
         ensure!(
             spk == Some(rotated),
             "signed prekey {spk:?} is current, {rotated:?} was acknowledged"

@@ -32,7 +32,7 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
     let ms = Duration::from_millis;
     let round_trips = [("eu", "us", ms(80)), ("us", "asia", ms(120)), ("eu", "asia", ms(150))];
     // These limits would withhold keys, and have nothing to do with distance.
-    let builder = oncekey_harness::builder().set("policy.per_target_capacity", 0);
+    let builder = oncekey_harness::builder().set("policy.per_caller_capacity", 0);
     let mut cluster = builder.regions(Regions::new(&round_trips)?).start().await?;
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     every_node_hands_out_keys(&cluster, &bob, "whole").await?;

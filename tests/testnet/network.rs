@@ -54,12 +54,8 @@ impl TestNetwork {
 }
 
 impl Network for TestNetwork {
-    fn bind(
-        &self,
-        mut address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        let Some(listeners) = &self.listeners else { return Tcp.bind(address, buffer_bytes) };
+    fn bind(&self, mut address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        let Some(listeners) = &self.listeners else { return Tcp.bind(address) };
         Box::pin(async move {
             let mut listeners = listeners.lock();
             if address.port() == 0 {

@@ -22,7 +22,7 @@ use axum::{
 };
 use oncekey_api::{
     Code, Problem,
-    bundle::{Bundle, BundledPreKey, Fetched, OneTimePreKeyStatus},
+    bundle::{Bundle, BundledPreKey, Fetched},
     keys::{self, KeyCounts, PoolCount, PreKey, PublishKeys, Published},
     path,
     user::{Device, User},
@@ -40,6 +40,8 @@ use tokio::{
     runtime::{self, Runtime},
     sync::mpsc,
 };
+
+use crate::rivals::bundled;
 
 /// Each user has one device, which registers once.
 const DEVICE: DeviceId = DeviceId(1);
@@ -184,8 +186,7 @@ impl Record {
     /// Returns `None` unless `publish` has all that a registration needs.
     fn new(mut publish: PublishKeys) -> Option<Self> {
         let last_resort = publish.pools.iter_mut().find_map(|pool| pool.last_resort.take());
-        let kem =
-            last_resort.map(|PreKey { key, signature, .. }| KemPreKey { id: None, key, signature });
+        let kem = last_resort.map(|PreKey { key, signature, .. }| KemPreKey { key, signature });
         let keys::SignedPreKey { id, key, signature, created, expires } =
             publish.signed_prekey.take()?;
 
@@ -230,11 +231,8 @@ impl Record {
 
     fn take_any(&mut self, kind: PreKeyKind) -> BundledPreKey {
         let keys = self.pool(kind);
-        if keys.is_empty() {
-            return BundledPreKey { kind, status: OneTimePreKeyStatus::Exhausted, prekey: None };
-        }
-        let key = keys.remove(rand::random_range(0..keys.len()));
-        BundledPreKey { kind, status: OneTimePreKeyStatus::Issued, prekey: Some(key) }
+        let taken = (!keys.is_empty()).then(|| keys.remove(rand::random_range(0..keys.len())));
+        bundled(kind, taken, Some(&self.signed_prekey))
     }
 }
 
@@ -320,7 +318,8 @@ async fn count(
     store.reply(&user, |record| KeyCounts {
         identity_key: record.identity_key.clone(),
         registration_id: None,
-        signed_prekey: Some(record.signed_prekey.id),
+        signed_prekey_id: Some(record.signed_prekey.id),
+        signed_prekey: None,
         signed_prekey_age_ms: Some(0),
         pools: record.counts(),
         last_write: record.last_write,
@@ -334,7 +333,7 @@ async fn user(State(store): State<Arc<Store>>, Path(user): Path<UserId>) -> Repl
     store.reply(&user, |record| {
         let devices = vec![Device {
             device: DEVICE,
-            registration: REGISTRATION,
+            installation: REGISTRATION,
             registration_id: None,
             last_active: UnixSeconds(0),
             expires: None,
@@ -362,10 +361,10 @@ async fn fetch(
         }
         let bundles = vec![Bundle {
             device: DEVICE,
-            registration: REGISTRATION,
+            installation: REGISTRATION,
             registration_id: None,
             identity_key: record.identity_key.clone(),
-            signed_prekey: Some(record.signed_prekey.clone()),
+            signed_prekey: Some(record.signed_prekey.clone().into()),
             one_time_prekeys,
         }];
         Fetched {

@@ -28,7 +28,7 @@ impl Servers {
             return Ok(Self::Eventual(network, replicas));
         }
         // The rivals withhold no keys either.
-        let builder = continents::builder()?.set("policy.per_target_capacity", 0);
+        let builder = continents::builder()?.set("policy.per_caller_capacity", 0);
         if design == Design::SingleRegion {
             let builder = builder.regions(regions.clone().with_nodes_in(&[LEADING])?);
             return Ok(Self::Oncekey(Box::new(builder.start().await?)));

@@ -41,7 +41,7 @@ use oncekey_state_machine::command::{PoolUpload, PublishKeys};
 use oncekey_types::{
     AccessKey, ByteString, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, TimestampMs,
     UnixSeconds, UserId,
-    key::{DeviceList, IdentityKey, SignedPreKey},
+    key::{DeviceList, IdentityKey, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -218,7 +218,8 @@ async fn count<S: Store>(
     Ok(Json(KeyCounts {
         identity_key: record.identity_key,
         registration_id: None,
-        signed_prekey: record.signed_prekey.map(|prekey| prekey.id),
+        signed_prekey_id: record.signed_prekey.map(|prekey| prekey.id),
+        signed_prekey: None,
         signed_prekey_age_ms: None,
         pools: vec![PoolCount { kind, count: found.keys, ..PoolCount::default() }],
         last_write: TimestampMs(0),
@@ -248,7 +249,7 @@ async fn look_up<S: Store>(
 
     let devices = vec![user::Device {
         device: record.device,
-        registration: REGISTRATION,
+        installation: REGISTRATION,
         registration_id: None,
         last_active: UnixSeconds(0),
         expires: None,
@@ -284,21 +285,40 @@ async fn fetch<S: Store>(
 fn bundle(kinds: &[PreKeyKind], taken: &Taken) -> postcard::Result<Bundle> {
     let Record { device, identity_key, signed_prekey, .. } = postcard::from_bytes(&taken.record)?;
     let prekeys = kinds.iter().enumerate().map(|(position, &kind)| {
-        let (status, prekey) = match taken.keys.get(position) {
-            Some(Some(bytes)) => (OneTimePreKeyStatus::Issued, Some(postcard::from_bytes(bytes)?)),
-            Some(None) => (OneTimePreKeyStatus::Exhausted, None),
-            None => (OneTimePreKeyStatus::Unavailable, None),
-        };
-        Ok(BundledPreKey { kind, status, prekey })
+        let bytes = taken.keys.get(position);
+        let prekey = bytes.and_then(Option::as_deref).map(postcard::from_bytes).transpose()?;
+        let mut bundled = bundled(kind, prekey, signed_prekey.as_ref());
+        if bytes.is_none() {
+            bundled.status = OneTimePreKeyStatus::Unavailable;
+        }
+        Ok(bundled)
     });
+    let one_time_prekeys = prekeys.collect::<postcard::Result<_>>()?;
+
     Ok(Bundle {
         device,
-        registration: REGISTRATION,
+        installation: REGISTRATION,
         registration_id: None,
         identity_key,
-        signed_prekey,
-        one_time_prekeys: prekeys.collect::<postcard::Result<_>>()?,
+        signed_prekey: signed_prekey.map(Into::into),
+        one_time_prekeys,
     })
+}
+
+/// A bundle's entry for one `kind`. As in Oncekey, the KEM prekey that came with the `signed` prekey
+/// stands in if no key was `taken`.
+pub(crate) fn bundled(
+    kind: PreKeyKind,
+    taken: Option<OneTimePreKey>,
+    signed: Option<&SignedPreKey>,
+) -> BundledPreKey {
+    let last_resort = signed.filter(|_| kind.is_kem() && taken.is_none());
+    let last_resort = last_resort.and_then(SignedPreKey::last_resort).map(Into::into);
+    let status = match taken {
+        Some(_) => OneTimePreKeyStatus::Issued,
+        None => OneTimePreKeyStatus::Exhausted,
+    };
+    BundledPreKey { kind, status, prekey: taken.map(Into::into), last_resort, count: None }
 }
 
 fn upload(user: &UserId, pool: &PoolUpload) -> Result<Upload, Problem> {

@@ -20,6 +20,7 @@ mod servers;
 pub(crate) mod settings;
 mod store;
 
+pub(crate) use front::bundled;
 use std::{net::Ipv4Addr, path::PathBuf, process::Command, sync::Arc};
 
 use anyhow::{Context as _, Result};

@@ -10,7 +10,7 @@ use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic, Signature};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 8;
+pub(crate) const FORMAT: u32 = 9;
 
 /// Describes a backup and its files. Unknown fields are ignored, but another format version is an
 /// error.

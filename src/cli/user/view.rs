@@ -140,7 +140,6 @@ fn limits(diagnosis: &Diagnosis, sender: Option<&UserId>) -> Table {
 
     let mut table = Table::new(&["rate limit", "left", "one more every"]);
     for (limit, allowance) in [
-        ("fetches by all senders".to_owned(), limits.all_senders),
         ("fetches by access key".to_owned(), limits.anonymous_senders),
         (format!("fetches by {sender}"), limits.one_sender),
         ("changes of the device list".to_owned(), Some(limits.device_lists)),

@@ -8,21 +8,24 @@
 
 use oncekey_types::{
     DeviceId, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId, SignalRegistrationId,
-    TimestampMs, UserId,
-    key::{IdentityKey, OneTimePreKey, SignedPreKey},
+    TimestampMs, UserId, key::IdentityKey,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use crate::prekey_status::OneTimePreKeyStatus;
-use crate::{Problem, keys::null_as_default, later};
+use crate::{
+    Problem,
+    keys::null_as_default,
+    later,
+    prekey::{PreKey, SignedPreKey},
+};
 
 /// `POST` [`USER_BUNDLES`](crate::path::USER_BUNDLES).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Fetch {
-    /// The devices to fetch, in ascending order of ids. If absent, all of the user's devices are
-    /// fetched.
+    /// The devices to fetch, in any order. If absent, all of the user's devices are fetched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub devices: Option<Vec<DeviceId>>,
@@ -82,13 +85,15 @@ pub struct Fetched {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Bundle {
     pub device: DeviceId,
-    /// Changes with each new installation of the device.
-    pub registration: RegistrationId,
+    /// A number that the servers raise with each new installation of the device.
+    pub installation: RegistrationId,
     /// The registration id for libsignal. Every device of libsignal has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,
     #[serde(deserialize_with = "later::identity_key")]
     pub identity_key: IdentityKey,
-    /// The device's current signed prekey; none if the device only has KeyPackages.
+    /// The device's current signed prekey. Devices of MLS and of Olm have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_prekey: Option<SignedPreKey>,
     /// One entry for each requested kind: first `x25519`, then `ml-kem-1024`, then the kinds
     /// `mls-N` in ascending order of N.
@@ -102,10 +107,17 @@ pub struct BundledPreKey {
     pub kind: PreKeyKind,
     #[serde(deserialize_with = "status")]
     pub status: OneTimePreKeyStatus,
-    /// If the status is [`Issued`](OneTimePreKeyStatus::Issued), a prekey that nobody else gets.
-    /// Otherwise the device's last-resort prekey of this kind, if it has one. The last-resort
-    /// prekey for `ml-kem-1024` comes in `signed_prekey`.
-    pub prekey: Option<OneTimePreKey>,
+    /// A prekey that nobody else gets, if the status is [`Issued`](OneTimePreKeyStatus::Issued).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prekey: Option<PreKey>,
+    /// With any other status, the device's last-resort prekey of this kind, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_resort: Option<PreKey>,
+    /// How many one-time prekeys of this kind the device has left. Only a backend gets it, so that
+    /// it can wake the device, and only if a quorum has answered. It may include KeyPackages that
+    /// have expired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u32>,
 }
 
 /// Reads an unknown status as `Withheld`, because a later version can only add reasons why there is
@@ -116,11 +128,16 @@ fn status<'de, D: Deserializer<'de>>(from: D) -> Result<OneTimePreKeyStatus, D::
 
 impl Bundle {
     /// The one-time prekey of this `kind` that was issued.
-    pub fn issued(&self, kind: PreKeyKind) -> Option<&OneTimePreKey> {
+    pub fn issued(&self, kind: PreKeyKind) -> Option<&PreKey> {
         let is_issued = |bundled: &&BundledPreKey| {
             bundled.kind == kind && bundled.status == OneTimePreKeyStatus::Issued
         };
         self.one_time_prekeys.iter().find(is_issued)?.prekey.as_ref()
+    }
+
+    /// The last-resort prekey of this `kind`, which a bundle has only if none was issued.
+    pub fn last_resort(&self, kind: PreKeyKind) -> Option<&PreKey> {
+        self.one_time_prekeys.iter().find(|bundled| bundled.kind == kind)?.last_resort.as_ref()
     }
 }
 

@@ -1,12 +1,14 @@
 //! Converts outcomes of the state machine to HTTP replies.
 
+use std::mem;
+
 use oncekey_state_machine::{
-    command::{DeviceInfo, Policy},
+    command::{Caller, DeviceInfo, Policy},
     outcome::{self, OneTimePreKeyResult, PublishPart, Refusal},
 };
 use oncekey_types::{
     DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
-    key::{IdentityKey, OneTimePreKey},
+    key::{IdentityKey, IdentityKind},
 };
 
 use crate::{
@@ -19,16 +21,36 @@ use crate::{
 
 /// Builds the response to a committed fetch. Last-resort KeyPackages that have expired by `now` are
 /// left out.
-pub fn fetched(user: UserId, fetched: outcome::Fetched, now: UnixSeconds) -> bundle::Fetched {
-    let bundles = fetched.bundles.into_iter().map(|given| {
-        let one_time = given.one_time_prekeys.into_iter().map(|(kind, result)| match result {
-            OneTimePreKeyResult::Issued(prekey) => {
-                (kind, OneTimePreKeyStatus::Issued, Some(prekey))
-            }
-            OneTimePreKeyResult::Exhausted => (kind, OneTimePreKeyStatus::Exhausted, None),
-            OneTimePreKeyResult::Withheld => (kind, OneTimePreKeyStatus::Withheld, None),
+pub fn fetched(
+    user: UserId,
+    fetched: outcome::Fetched,
+    caller: &Caller,
+    now: UnixSeconds,
+) -> bundle::Fetched {
+    // The counts would tell other callers how many people write to the user.
+    let shows_counts = matches!(caller, Caller::Backend(_));
+
+    let bundles = fetched.bundles.into_iter().map(|mut given| {
+        let results = mem::take(&mut given.one_time_prekeys);
+        let one_time = results.into_iter().map(|(kind, result)| {
+            let without = |status| without_one_time_prekey(&given.info, kind, status, now);
+            let bundled = match result {
+                OneTimePreKeyResult::Issued(prekey) => bundle::BundledPreKey {
+                    kind,
+                    status: OneTimePreKeyStatus::Issued,
+                    prekey: Some(prekey.into()),
+                    last_resort: None,
+                    count: None,
+                },
+                OneTimePreKeyResult::Exhausted => without(OneTimePreKeyStatus::Exhausted),
+                OneTimePreKeyResult::Withheld => without(OneTimePreKeyStatus::Withheld),
+            };
+            let count = shows_counts.then(|| given.keys_left(kind).unwrap_or(0));
+            bundle::BundledPreKey { count, ..bundled }
         });
-        bundle(given.device, given.registration, given.info, one_time, now)
+
+        let one_time = one_time.collect();
+        bundle(given.device, given.registration, given.info, one_time)
     });
 
     bundle::Fetched {
@@ -50,8 +72,10 @@ pub fn peeked(
     now: UnixSeconds,
 ) -> bundle::Fetched {
     let bundles = peeked.devices.into_iter().map(|view| {
-        let one_time = kinds.iter().map(|kind| (*kind, OneTimePreKeyStatus::Unavailable, None));
-        bundle(view.device, view.registration, view.info, one_time, now)
+        let status = OneTimePreKeyStatus::Unavailable;
+        let unavailable = |&kind| without_one_time_prekey(&view.info, kind, status, now);
+        let one_time = kinds.iter().map(unavailable).collect();
+        bundle(view.device, view.registration, view.info, one_time)
     });
 
     bundle::Fetched {
@@ -63,35 +87,31 @@ pub fn peeked(
     }
 }
 
-/// Builds one device's bundle. Where there is no one-time prekey of a kind, the device's
-/// last-resort prekey takes its place, unless that has expired.
+/// Builds a bundle's entry for a `kind` of which it has no one-time prekey. The device's last-resort
+/// prekey takes its place, unless that has expired.
+fn without_one_time_prekey(
+    info: &DeviceInfo,
+    kind: PreKeyKind,
+    status: OneTimePreKeyStatus,
+    now: UnixSeconds,
+) -> bundle::BundledPreKey {
+    let last_resort = info.last_resort(kind).filter(|stored| stored.expires > now);
+    let last_resort = last_resort.map(|stored| stored.prekey.into());
+    bundle::BundledPreKey { kind, status, prekey: None, last_resort, count: None }
+}
+
 fn bundle(
     device: DeviceId,
-    registration: RegistrationId,
+    installation: RegistrationId,
     info: DeviceInfo,
-    one_time: impl Iterator<Item = (PreKeyKind, OneTimePreKeyStatus, Option<OneTimePreKey>)>,
-    now: UnixSeconds,
+    one_time_prekeys: Vec<bundle::BundledPreKey>,
 ) -> bundle::Bundle {
-    let registration_id = registration_id(&info.identity_key, info.registration_id, registration);
-    let DeviceInfo { identity_key, signed_prekey, last_resort, .. } = info;
-
-    let last_resort = |kind| {
-        let found = last_resort.iter().find(|stored| stored.kind == kind && stored.expires > now);
-        found.map(|stored| stored.prekey.clone())
-    };
-    let one_time_prekeys = one_time.map(|(kind, status, prekey)| bundle::BundledPreKey {
-        kind,
-        status,
-        prekey: prekey.or_else(|| last_resort(kind)),
-    });
-    let one_time_prekeys = one_time_prekeys.collect();
-
     bundle::Bundle {
         device,
-        registration,
-        registration_id,
-        identity_key,
-        signed_prekey,
+        installation,
+        registration_id: registration_id(&info.identity_key, info.registration_id, installation),
+        identity_key: info.identity_key,
+        signed_prekey: info.signed_prekey.map(Into::into),
         one_time_prekeys,
     }
 }
@@ -104,7 +124,7 @@ fn registration_id(
     published: Option<SignalRegistrationId>,
     registration: RegistrationId,
 ) -> Option<SignalRegistrationId> {
-    if published.is_none() && identity_key.kind.is_libsignal() {
+    if published.is_none() && identity_key.kind == IdentityKind::Curve25519 {
         return Some(SignalRegistrationId::derived_from(registration));
     }
     published
@@ -144,12 +164,21 @@ pub fn key_counts(
 ) -> keys::KeyCounts {
     let outcome::DeviceSummary { identity_key, registration, signed_prekey, .. } = summary;
     let age_ms = now.0.saturating_sub(summary.signed_prekey_accepted.0);
+
+    let mut pools = pool_counts(&summary.pools, low_watermark);
+    if let Some(reusable) = &summary.reusable_keys {
+        for pool in &mut pools {
+            pool.last_resort = reusable.last_resort(pool.kind).map(|stored| stored.prekey.into());
+        }
+    }
+
     keys::KeyCounts {
         registration_id: registration_id(&identity_key, summary.registration_id, registration),
         identity_key,
-        signed_prekey,
+        signed_prekey_id: signed_prekey,
+        signed_prekey: summary.reusable_keys.and_then(|keys| keys.signed_prekey).map(Into::into),
         signed_prekey_age_ms: signed_prekey.map(|_| age_ms),
-        pools: pool_counts(&summary.pools, low_watermark),
+        pools,
         last_write: summary.last_write,
         access_key: summary.access_key,
         device_list_seq: summary.device_list_seq,
@@ -164,7 +193,8 @@ fn pool_counts(pools: &[outcome::PoolSummary], low_watermark: u32) -> Vec<keys::
         kind: pool.kind,
         count: pool.count,
         low_watermark: outcome::low_watermark(pool.filled, low_watermark),
-        last_resort: pool.last_resort,
+        last_resort_id: pool.last_resort,
+        last_resort: None,
         ids: pool.ids.clone(),
     };
     pools.iter().map(count).collect()
@@ -185,7 +215,7 @@ pub fn user(
 
     let devices = view.devices.into_iter().map(|view| user::Device {
         device: view.device,
-        registration: view.registration,
+        installation: view.registration,
         registration_id: registration_id(
             &view.info.identity_key,
             view.info.registration_id,

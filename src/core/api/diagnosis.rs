@@ -77,7 +77,7 @@ pub struct DiagnosedSignedPreKey {
     pub uploaded: UnixSeconds,
     /// None if it never expires.
     pub expires: Option<UnixSeconds>,
-    /// Whether a last-resort KEM prekey came with it.
+    /// Whether the device has a last-resort KEM prekey.
     pub has_kem_prekey: bool,
 }
 
@@ -91,7 +91,7 @@ pub struct DiagnosedPool {
     pub expired: u32,
     /// The count at or below which the device is asked to upload more.
     pub low_watermark: u32,
-    /// How many keys senders with a token can take now, unless a limit of the user is lower.
+    /// How many keys senders with a token can take now, all together.
     pub available: u32,
     /// Like `available`, but for anonymous senders who present the access key.
     pub available_anonymously: u32,
@@ -104,12 +104,10 @@ pub struct DiagnosedPool {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserLimits {
-    /// Fetches by all senders together.
-    pub all_senders: Option<Allowance>,
     /// Fetches by all holders of the access key together.
     pub anonymous_senders: Option<Allowance>,
-    /// Fetches by the sender in the query. If the query names no sender, this is the limit for a
-    /// sender who has not fetched recently.
+    /// Fetches by the sender in the query, of the device that it has fetched most. If the query
+    /// names no sender, this is the limit for a sender who has not fetched recently.
     pub one_sender: Option<Allowance>,
     /// Changes of the device list.
     pub device_lists: Allowance,

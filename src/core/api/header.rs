@@ -9,6 +9,9 @@ pub const CALLER: &str = "oncekey-caller";
 /// idempotency keys are scoped to that user. It needs a backend key, and applies only to requests
 /// that fetch bundles or read users.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
+/// Request: the id of the device of that user for which the backend fetches. The device then has
+/// rate limits of its own.
+pub const ON_BEHALF_OF_DEVICE: &str = "oncekey-on-behalf-of-device";
 /// Request: the access key of the user in the path, in base64url, in place of a token. It is
 /// accepted only by the requests that read one user or fetch one user's bundles.
 pub const ACCESS_KEY: &str = "oncekey-access-key";

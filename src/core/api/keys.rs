@@ -12,8 +12,12 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The query with which a count also lists the ids in each pool.
-pub const WITH_IDS: &str = "list=ids";
+use crate::prekey;
+
+/// The item of a count's query `list=…` that asks for the ids in each pool.
+pub const LIST_IDS: &str = "ids";
+/// The item of that query that asks for the signed and last-resort prekeys.
+pub const LIST_REUSABLE_KEYS: &str = "reusable_keys";
 
 /// The keys that a device publishes. Whatever is absent or `null` stays as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -28,8 +32,9 @@ pub struct PublishKeys {
     /// a cluster in any other epoch refuses the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
-    /// The device's identity key. A new device must send it, together with a signed prekey or a
-    /// KeyPackage. If it is absent, the stored identity key must have signed the prekeys.
+    /// The device's identity key. A new device must send it, together with a signed prekey, a
+    /// KeyPackage or any opaque prekey. If it is absent, the prekeys are checked against the stored
+    /// identity key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_key: Option<IdentityKey>,
     /// Allows `identity_key` to differ from the stored one. If it does, the device's old prekeys
@@ -76,7 +81,9 @@ pub struct SignedPreKey {
     pub id: SignedPreKeyId,
     /// The public key. In libsignal's format it begins with a type byte.
     pub key: ByteString,
-    /// The identity key's signature.
+    /// The identity key's signature. Only an opaque key may have none.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
     pub signature: ByteString,
     /// The creation time in Unix seconds, as it was signed. Only Oncekey's format has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -98,29 +105,35 @@ pub struct PoolKeys {
     #[cfg_attr(feature = "openapi", schema(nullable, max_items = 1000))]
     pub one_time_prekeys: Vec<PreKey>,
     /// The last-resort prekey, which senders use when they get no one-time prekey. It replaces the
-    /// previous last-resort prekey. The kind `x25519` has none.
+    /// previous last-resort prekey. The kind `x25519` has one only if it is opaque.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<PreKey>,
     /// Deletes the pool's one-time prekeys that are not in this request.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub replace: bool,
+    /// Hands out the last quarter of the pool slowly, so that an attacker cannot empty it while the
+    /// device is offline. Set it only if the device refills at `low_watermark`. It holds until the
+    /// next publish that adds keys to this pool.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub rationed: bool,
 }
 
 /// A one-time or last-resort prekey, as the device's library serializes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = PreKeyUpload))]
 #[serde(deny_unknown_fields)]
 pub struct PreKey {
-    /// The id under which the device stores the private key. A KeyPackage needs none, and the
-    /// last-resort prekey in Oncekey's format has none.
+    /// The id under which the device stores the private key. KeyPackages and opaque keys need none,
+    /// and the last-resort prekey in Oncekey's format has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<OneTimePreKeyId>))]
     pub id: Option<u32>,
     /// The public key, or a KeyPackage. In libsignal's format it begins with a type byte.
     pub key: ByteString,
     /// The identity key's signature. KeyPackages and libsignal's one-time prekeys of the kind
-    /// `x25519` have none.
+    /// `x25519` have none, and opaque keys need none.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub signature: ByteString,
@@ -160,9 +173,12 @@ pub struct KeyCounts {
     /// The registration id of libsignal, as in the device's bundles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,
-    /// The id of the signed prekey. A device that uses MLS has none.
+    /// The id of the signed prekey. Devices of MLS and of Olm have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signed_prekey: Option<SignedPreKeyId>,
+    pub signed_prekey_id: Option<SignedPreKeyId>,
+    /// The signed prekey itself. Only a count with `?list=reusable_keys` has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_prekey: Option<prekey::SignedPreKey>,
     /// The time since the signed prekey was published, by the server's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_prekey_age_ms: Option<u64>,
@@ -210,9 +226,12 @@ pub struct PoolCount {
     pub count: u32,
     /// At or below this count the device should publish more.
     pub low_watermark: u32,
-    /// The id of the last-resort prekey, if there is one. A KeyPackage without an id has 0.
+    /// The id of the last-resort prekey, if there is one. A key without an id has 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_resort: Option<OneTimePreKeyId>,
+    pub last_resort_id: Option<OneTimePreKeyId>,
+    /// The last-resort prekey itself. Only a count with `?list=reusable_keys` has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_resort: Option<prekey::PreKey>,
     /// The ids of the waiting keys as inclusive ranges, in the order in which they will be handed
     /// out. Only a count with `?list=ids` has them, and of a device that signs only a signed one.
     #[serde(default, skip_serializing_if = "Option::is_none")]

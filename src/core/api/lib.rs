@@ -42,6 +42,7 @@ pub mod keys;
 mod later;
 pub mod operator;
 pub mod path;
+pub mod prekey;
 mod prekey_status;
 pub mod problem;
 pub mod report;

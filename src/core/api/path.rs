@@ -110,7 +110,7 @@ pub fn keys(user: &UserId, device: DeviceId) -> String {
 
 /// Path and query of a count that also lists the ids in each pool.
 pub fn keys_with_ids(user: &UserId, device: DeviceId) -> String {
-    format!("{}?{}", keys(user, device), crate::keys::WITH_IDS)
+    format!("{}?list={}", keys(user, device), crate::keys::LIST_IDS)
 }
 
 pub fn access_key(user: &UserId, device: DeviceId) -> String {

@@ -12,7 +12,7 @@ pub enum OneTimePreKeyStatus {
     /// The device's pool of this kind is empty, or no sender could use its keys: the device is not
     /// on the user's device list, or its signed prekey has expired.
     Exhausted,
-    /// A rate limit of the caller, the user or the pool was reached; or the device lacks another
+    /// The caller's rate limit was reached, or the pool is rationed; or the device lacks another
     /// kind that the fetch requires; or this is a retry, and the device has a new installation since
     /// the first attempt.
     Withheld,

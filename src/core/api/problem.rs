@@ -243,8 +243,8 @@ codes! {
     /// The body is valid JSON, but a field is missing, unknown or of the wrong type. Correct the
     /// field that `pointer` or `detail` names.
     InvalidBody = "invalid_body", 422, "The body does not match the schema", No;
-    /// A number, a key or a list is outside its limits, or a list is not in ascending order.
-    /// Correct the value that `detail` names; `limit` has the maximum, if there is one.
+    /// A number, a key or a list is outside its limits. Correct the value that `detail` names;
+    /// `limit` has the maximum, if there is one.
     LimitExceeded = "limit_exceeded", 422, "A limit is exceeded", No;
     /// The reply to a fetch for many users has no room for this user's bundles. Their one-time
     /// prekeys were taken: retry with the same idempotency key and fewer users to get them.

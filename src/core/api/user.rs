@@ -39,8 +39,10 @@ pub struct User {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Device {
     pub device: DeviceId,
-    pub registration: RegistrationId,
+    /// A number that the servers raise with each new installation of the device.
+    pub installation: RegistrationId,
     /// The registration id for libsignal, as in its bundles.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,
     /// When the device last registered or uploaded a prekey.
     pub last_active: UnixSeconds,
@@ -49,10 +51,12 @@ pub struct Device {
     pub expires: Option<UnixSeconds>,
     #[serde(deserialize_with = "later::identity_key")]
     pub identity_key: IdentityKey,
-    /// The key that signs the device's requests.
+    /// The key that signs the device's requests, if it signs them.
+    #[serde(default, skip_serializing_if = "ByteString::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::PublicKey))]
     pub authentication_key: ByteString,
     /// The identity key's signature over the authentication key.
+    #[serde(default, skip_serializing_if = "ByteString::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::Signature))]
     pub authentication_signature: ByteString,
 }

@@ -7,8 +7,8 @@
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
     AccessKeyHash, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, HashedAccessKey,
-    IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
-    SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
+    IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, TimestampMs,
+    UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -44,10 +44,8 @@ pub struct Batch {
 pub struct Policy {
     /// How long an idempotency record is kept, in milliseconds of log time.
     pub retry_window_ms: u64,
-    /// Rate limit per identified caller and target user.
+    /// Rate limit per caller and target device. Disabling it also disables the rationing of pools.
     pub per_caller: BucketPolicy,
-    /// Rate limit per target user, over all callers. Anonymous callers together get half of it.
-    pub per_target: BucketPolicy,
     /// How long the other devices of a user may object to a new account key, in milliseconds of log
     /// time.
     pub account_key_reset_wait_ms: u64,
@@ -70,8 +68,8 @@ impl Policy {
     }
 }
 
-/// A token bucket. It starts full, and a fetch takes one token. A fetch that asks only for
-/// KeyPackages takes just a fifth of a token from the per-caller bucket.
+/// A token bucket. It starts full, and a fetch takes one token. Anonymous fetches, and those that
+/// ask only for KeyPackages, take a fraction of one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketPolicy {
     /// Tokens in a full bucket. Zero disables the limit.
@@ -163,28 +161,21 @@ pub struct DeviceInfo {
     pub identity_key: IdentityKey,
     /// `None` if the device registered without one.
     pub registration_id: Option<SignalRegistrationId>,
-    /// None for devices that only have KeyPackages.
+    /// None for devices that only have KeyPackages, and for some with opaque keys.
     pub signed_prekey: Option<SignedPreKey>,
     /// At most one prekey of each kind, for fetches that get no one-time prekey of that kind.
     pub last_resort: Vec<LastResort>,
 }
 
 impl DeviceInfo {
-    pub(crate) fn last_resort_id(&self, kind: PreKeyKind) -> Option<OneTimePreKeyId> {
-        if kind.has_last_resort_in_signed_prekey() {
-            return self.signed_prekey.as_ref()?.last_resort().map(|(id, _)| id);
+    /// Returns the last-resort prekey of this `kind`, even if it has expired.
+    pub fn last_resort(&self, kind: PreKeyKind) -> Option<LastResort> {
+        let signed_prekey = self.signed_prekey.as_ref().filter(|_| kind.is_kem());
+        if let Some(prekey) = signed_prekey.and_then(SignedPreKey::last_resort) {
+            // It has no expiry of its own: a sender needs it even to verify an expired signed prekey.
+            return Some(LastResort { kind, prekey, expires: UnixSeconds(u64::MAX) });
         }
-        Some(self.last_resort.iter().find(|other| other.kind == kind)?.prekey.id)
-    }
-
-    /// Whether `given` is the last-resort prekey of its kind, under the same id.
-    pub(crate) fn has_last_resort(&self, given: &LastResort) -> bool {
-        let LastResort { kind, prekey, .. } = given;
-        if kind.has_last_resort_in_signed_prekey() {
-            let current = self.signed_prekey.as_ref().and_then(SignedPreKey::last_resort);
-            return current == Some((prekey.id, &prekey.key));
-        }
-        self.last_resort.iter().any(|own| own.kind == *kind && own.prekey == *prekey)
+        self.last_resort.iter().find(|stored| stored.kind == kind).cloned()
     }
 }
 
@@ -293,8 +284,8 @@ pub struct PublishKeys {
     /// An id that differs from the stored one begins a new *installation*, which drops all earlier
     /// prekeys of the device.
     pub registration_id: Option<SignalRegistrationId>,
-    /// In Oncekey's format it has its KEM prekey, without an id. The last-resort KEM prekey of
-    /// libsignal comes with its pool instead.
+    /// In Oncekey's format it has its KEM prekey. The last-resort prekeys of other formats come
+    /// with their pools.
     pub signed_prekey: Option<SignedPreKey>,
     /// The uploads, at most one for each kind of prekey.
     pub pools: Vec<PoolUpload>,
@@ -333,9 +324,11 @@ impl PublishKeys {
 
     /// Whether it has the mode and the keys that a new installation needs.
     pub(crate) fn can_install(&self) -> bool {
-        let mut packages = self.pools.iter().filter(|pool| pool.kind.is_key_package());
-        let has_key_package = packages.any(|pool| pool.prekeys().next().is_some());
-        let is_reachable = self.signed_prekey.is_some() || has_key_package;
+        let is_opaque = self.identity_key.kind == IdentityKind::Opaque;
+        let is_enough = |pool: &PoolUpload| {
+            (is_opaque || pool.kind.is_key_package()) && pool.prekeys().next().is_some()
+        };
+        let is_reachable = self.signed_prekey.is_some() || self.pools.iter().any(is_enough);
         let can_authenticate = self.signed.is_none() || self.authentication().is_some();
         is_reachable && can_authenticate && self.mode != PublishMode::Update
     }
@@ -371,6 +364,8 @@ pub struct PoolUpload {
     pub kind: PreKeyKind,
     /// Whether to drop the keys in the pool that are not in this upload.
     pub replace: bool,
+    /// Whether the pool hands out its last keys slowly, until the next upload that adds keys.
+    pub rationed: bool,
     /// At most [`POOL_MAX`](oncekey_types::limits::POOL_MAX) keys.
     pub one_time_prekeys: Vec<OneTimePreKey>,
     /// When each of them expires; empty if they do not.
@@ -439,9 +434,16 @@ pub enum Caller {
     /// A caller who has presented an access key with this hash. All anonymous callers of one user
     /// count as a single caller.
     Anonymous(AccessKeyHash),
-    /// The application's backend, when it does not fetch on behalf of a user. It is exempt from the
-    /// per-caller rate limit.
-    Backend,
+    /// The application's backend. Unless it names a user, it is exempt from the per-caller limit.
+    Backend(Option<OnBehalfOf>),
+}
+
+/// The user for whom a backend fetches.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OnBehalfOf {
+    pub user: CallerId,
+    /// The calling device, which then has a rate limit of its own.
+    pub device: Option<DeviceId>,
 }
 
 /// Asks for a bundle from each of a user's devices, and takes one-time prekeys for these bundles.
@@ -659,7 +661,6 @@ impl Default for Policy {
         Self {
             retry_window_ms: 10 * 60 * 1000,
             per_caller: BucketPolicy { capacity: 6, refill_ms: 10 * 60 * 1000 },
-            per_target: BucketPolicy { capacity: 200, refill_ms: 30 * 1000 },
             account_key_reset_wait_ms: 3 * 24 * 60 * 60 * 1000,
             device_expiry_ms: 0,
         }

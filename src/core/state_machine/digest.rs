@@ -15,10 +15,29 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstallationTag(pub(crate) u64);
 
-/// A short hash of a caller. Callers with the same tag share a bucket, which is very unlikely among
-/// the few callers of one user.
+/// Names a token bucket: a short hash of the caller, followed by a shorter one of the calling and
+/// the target device. Callers with the same tag share a bucket, which is very unlikely among the
+/// few callers of one user. A few pairs of devices with ids above 6 do share one, which only lowers
+/// their limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CallerTag(pub(crate) u64);
+
+impl CallerTag {
+    /// The bits that come from the devices.
+    const DEVICES: u64 = 0xffff;
+
+    /// The tag of the same caller's bucket for fetches of the device `target`, from the device
+    /// `calling`. Its last two bytes are those of `XXH3-64(u32 target [‖ u32 calling])`.
+    pub(crate) fn between(self, calling: Option<DeviceId>, target: DeviceId) -> Self {
+        let mut devices = target.0.to_be_bytes().to_vec();
+        devices.extend(calling.iter().flat_map(|calling| calling.0.to_be_bytes()));
+        Self(self.0 & !Self::DEVICES | xxh3_64(&devices) & Self::DEVICES)
+    }
+
+    pub(crate) fn is_same_caller(self, other: Self) -> bool {
+        self.0 & !Self::DEVICES == other.0 & !Self::DEVICES
+    }
+}
 
 /// Identifies a fetch and its retries. It is a hash of the caller and the idempotency key, and also
 /// of the user if the request is for several users (see [`idempotency`]). The idempotency key is
@@ -117,11 +136,11 @@ pub(crate) fn idempotency(
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 caller") ‖ lp(user) ‖ lp(caller))`. It covers
 /// the `user` whose keys are fetched, so that the buckets of one caller in different accounts have
-/// unrelated tags.
-pub(crate) fn caller(user: &UserId, caller: &CallerId) -> CallerTag {
+/// unrelated tags. The anonymous callers have no id, and count as the empty one.
+pub(crate) fn caller(user: &UserId, caller: Option<&CallerId>) -> CallerTag {
     let mut hash = Hash::new("Oncekey v1 caller");
     hash.lp(user.as_bytes());
-    hash.lp(caller.as_str().as_bytes());
+    hash.lp(caller.map_or("", CallerId::as_str).as_bytes());
     CallerTag(hash.finish_short())
 }
 

@@ -42,12 +42,11 @@ pub struct InspectedAccount {
     pub listed_devices: Vec<DeviceId>,
     pub account_key_reset: Option<AccountKeyReset>,
     pub access_key_time: Option<TimestampMs>,
-    /// The limit on fetches by all callers together, unless the policy disables it.
-    pub all_callers: Option<Allowance>,
     /// The limit on fetches by all holders of the access key together, unless it is disabled.
     pub anonymous_callers: Option<Allowance>,
-    /// The limit on fetches by the [`sender`](Inspect::sender), unless it is disabled. If no sender
-    /// was named, this is the limit of a caller who has never fetched.
+    /// The limit on fetches by the [`sender`](Inspect::sender), unless it is disabled. It is that of
+    /// the device that the sender has fetched most. If no sender was named, this is the limit of a
+    /// caller who has never fetched.
     pub sender: Option<Allowance>,
     /// The limit on changes of the device list.
     pub device_lists: Allowance,
@@ -84,7 +83,7 @@ pub struct InspectedDevice {
 pub struct InspectedSignedPreKey {
     pub accepted: TimestampMs,
     pub expires: Option<UnixSeconds>,
-    /// Whether a last-resort KEM prekey came with it.
+    /// Whether the device has a last-resort KEM prekey.
     pub has_kem_prekey: bool,
 }
 
@@ -97,8 +96,8 @@ pub struct InspectedPool {
     pub expired: u32,
     /// The count right after the last upload.
     pub filled: u32,
-    /// How many keys the pool would give to identified callers now. The rate limits of the user and
-    /// of the caller are not taken into account.
+    /// How many keys the pool would give to identified callers now. The rate limits of the callers
+    /// are not taken into account.
     pub available: u32,
     /// How many keys the pool would give to anonymous callers now.
     pub available_anonymously: u32,

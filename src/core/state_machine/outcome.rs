@@ -119,10 +119,9 @@ pub struct Restored {
 /// Returns the number of keys at or below which a device is asked to refill a pool that had
 /// `filled` keys after its last upload. The result is never below the `configured` watermark.
 ///
-/// A pool's rate limit withholds keys when less than a quarter is left (`apply/limit.rs`), so the
-/// device is asked to refill at half. A large pool counts as low earlier: as soon as it has lost as
-/// many keys as one upload can add. That number is also the default burst size of a user's rate
-/// limit.
+/// A rationed pool withholds keys when less than a quarter is left (`apply/limit.rs`), so the device
+/// is asked to refill at half. A large pool counts as low earlier: as soon as it has lost as many
+/// keys as one upload can add.
 pub fn low_watermark(filled: u32, configured: u32) -> u32 {
     let upload = u32::try_from(UPLOAD_MAX).unwrap_or(u32::MAX);
     configured.max(filled / 2).max(filled.saturating_sub(upload))
@@ -149,6 +148,16 @@ pub struct Bundle {
     pub info: DeviceInfo,
     /// The result for each requested kind, in the order of the request.
     pub one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult)>,
+    /// How many keys are left in the device's pools now. It leaves out the kinds of which the
+    /// device publishes no one-time prekeys.
+    pub keys_left: Vec<(PreKeyKind, u32)>,
+}
+
+impl Bundle {
+    /// How many keys of this `kind` are left, or `None` if the device publishes none.
+    pub fn keys_left(&self, kind: PreKeyKind) -> Option<u32> {
+        self.keys_left.iter().find(|(other, _)| *other == kind).map(|(_, left)| *left)
+    }
 }
 
 /// Why a command was refused. It changed nothing.
@@ -371,6 +380,8 @@ pub struct DeviceSummary {
     /// A summary for each of the device's pools.
     pub pools: Vec<PoolSummary>,
     pub signed_prekey: Option<SignedPreKeyId>,
+    /// The signed and last-resort prekeys themselves, if the query asks for them.
+    pub reusable_keys: Option<DeviceInfo>,
     /// When the current signed prekey was accepted, by a leader's wall clock.
     pub signed_prekey_accepted: TimestampMs,
     /// The time of the device's latest publish, by its caller's clock.

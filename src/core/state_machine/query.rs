@@ -47,9 +47,8 @@ pub enum Query {
     /// A read of the transparency log, which is in the first shard, or of any shard's queue for
     /// that log.
     Tlog(ShardId, TlogQuery),
-    /// How many keys a device has left, and which if `with_ids` is set. The server also makes the
-    /// device's events from it.
-    Summary { user: UserId, device: DeviceId, now: UnixSeconds, with_ids: bool },
+    /// How many keys a device has left. The server also makes the device's events from it.
+    Summary { user: UserId, device: DeviceId, now: UnixSeconds, list: Listing },
     /// The shard's range of users and its origin.
     Meta(ShardId),
     /// The outcome that a publish would have. It changes nothing.
@@ -58,6 +57,21 @@ pub enum Query {
     AccessKey { user: UserId },
     /// Everything that decides what a fetch of a user would get. It changes nothing.
     Inspect(Box<Inspect>),
+}
+
+/// What a [`Query::Summary`] lists besides the counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Listing {
+    /// The ids of the waiting one-time prekeys.
+    pub ids: bool,
+    /// The signed and last-resort prekeys.
+    pub reusable_keys: bool,
+}
+
+impl Listing {
+    pub const NOTHING: Self = Self { ids: false, reusable_keys: false };
+    pub const IDS: Self = Self { ids: true, reusable_keys: false };
+    pub const ALL: Self = Self { ids: true, reusable_keys: true };
 }
 
 impl Query {
@@ -141,8 +155,8 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::Meta(_) => QueryResult::Meta(meta(state)?),
         Query::User { user } => QueryResult::User(user_view(state, user)?),
         Query::Peek { user, devices } => QueryResult::Peek(peek(state, user, devices.as_deref())?),
-        Query::Summary { user, device, now, with_ids } => {
-            QueryResult::Summary(summary(state, user, *device, *now, *with_ids)?)
+        Query::Summary { user, device, now, list } => {
+            QueryResult::Summary(summary(state, user, *device, *now, *list)?)
         }
         Query::AccessKey { user } => QueryResult::AccessKey(
             read(state, &AccountRecordKey(user))?.and_then(|account| account.access_key_hash()),
@@ -235,7 +249,7 @@ fn summary(
     user: &UserId,
     device: DeviceId,
     now: UnixSeconds,
-    with_ids: bool,
+    list: Listing,
 ) -> Result<Option<DeviceSummary>, ApplyFault> {
     let Some(account) = account(state, user)? else { return Ok(None) };
     let Some(entry) = account.entry(device) else { return Ok(None) };
@@ -245,20 +259,21 @@ fn summary(
     let mut pools = Vec::with_capacity(entry.pools.len());
     for pool in &entry.pools {
         let mut summary = pool_summary(&record, pool);
-        if with_ids || pool.kind.has_expiry() {
+        if list.ids || pool.kind.has_expiry() {
             let index = read(state, &PoolIndexKey(user, device, pool.kind))?.unwrap_or_default();
             let mut waiting = index.waiting(pool)?;
 
             // Lifetimes differ, so an expired key can be anywhere in the pool.
             waiting.retain(|key| !key.has_expired(now));
             summary.count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
-            summary.ids = with_ids.then(|| ranges(waiting.iter().map(|key| key.id)));
+            summary.ids = list.ids.then(|| ranges(waiting.iter().map(|key| key.id)));
         }
         pools.push(summary);
     }
 
     Ok(Some(DeviceSummary {
         registration: entry.registration,
+        reusable_keys: list.reusable_keys.then(|| record.info.clone()),
         identity_key: record.info.identity_key,
         registration_id: record.info.registration_id,
         access_key: account.access_key,

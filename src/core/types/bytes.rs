@@ -10,6 +10,11 @@ use core::fmt;
 pub struct ByteString(pub Vec<u8>);
 
 impl ByteString {
+    /// Whether it has no bytes, as the signature of an unsigned key.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the bytes as an array, or `None` unless there are exactly `N`.
     pub fn to_array<const N: usize>(&self) -> Option<[u8; N]> {
         self.0.as_slice().try_into().ok()

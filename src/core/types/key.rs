@@ -41,28 +41,13 @@ pub enum IdentityKind {
     #[cfg_attr(feature = "serde", serde(rename = "ml-dsa-87"))]
     #[cfg_attr(feature = "openapi", schema(rename = "ml-dsa-87"))]
     MlDsa87,
+    /// The key of any other library. Servers store and hand out all keys of the device as they
+    /// are, and check neither their form nor their signatures.
+    Opaque,
     /// A kind that this version does not know, in the reply of a newer server. No node accepts or
     /// stores it, so new variants may be added before it.
     #[cfg_attr(feature = "serde", serde(skip_deserializing))]
     Other,
-}
-
-impl IdentityKind {
-    /// Whether a device with such an identity key has its keys in libsignal's format.
-    pub fn is_libsignal(self) -> bool {
-        match self {
-            Self::Curve25519 => true,
-            Self::Ed25519
-            | Self::P256
-            | Self::P384
-            | Self::P521
-            | Self::Ed448
-            | Self::MlDsa44
-            | Self::MlDsa65
-            | Self::MlDsa87
-            | Self::Other => false,
-        }
-    }
 }
 
 /// An identity key (IK).
@@ -79,63 +64,51 @@ pub struct IdentityKey {
 /// A signed prekey (SPK).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SignedPreKey {
     /// The id under which the device stores the private key.
     pub id: SignedPreKeyId,
     /// The public key. In libsignal's format it begins with a type byte.
     pub key: ByteString,
-    /// The creation time in Unix seconds, as it was signed. libsignal's prekeys have none.
+    /// The creation time in Unix seconds, as it was signed. Only Oncekey's format has it.
     pub created: Option<UnixSeconds>,
-    /// The expiry time in Unix seconds, as it was signed. libsignal's prekeys never expire.
+    /// The expiry time in Unix seconds, as it was signed. Only Oncekey's format has it.
     pub expires: Option<UnixSeconds>,
-    /// The identity key's signature.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Signature))]
+    /// The identity key's signature. That of an opaque key may be empty.
     pub signature: ByteString,
-    /// The last-resort KEM prekey. In Oncekey's format, the signed prekey's signature also covers
-    /// whether it is present.
-    #[cfg_attr(feature = "serde", serde(default))]
+    /// The last-resort KEM prekey in Oncekey's format, where the signed prekey's signature covers
+    /// whether it is present. Other formats rotate it separately.
     pub kem: Option<KemPreKey>,
 }
 
 impl SignedPreKey {
-    /// The id and the key of the last-resort KEM prekey.
-    pub fn last_resort(&self) -> Option<(OneTimePreKeyId, &ByteString)> {
-        self.kem.as_ref().map(|kem| (kem.id.unwrap_or(OneTimePreKeyId(self.id.0)), &kem.key))
+    /// The KEM prekey that came with it, under the signed prekey's id.
+    pub fn last_resort(&self) -> Option<OneTimePreKey> {
+        let KemPreKey { key, signature } = self.kem.clone()?;
+        Some(OneTimePreKey { id: OneTimePreKeyId(self.id.0), key, signature })
     }
 }
 
-/// The last-resort KEM prekey (PQSPK), an ML-KEM-1024 key. It has the lifetime of its signed
-/// prekey.
+/// The last-resort KEM prekey (PQSPK) in Oncekey's format. It has the id and the lifetime of its
+/// signed prekey.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KemPreKey {
-    /// The id of the prekey. With libsignal, it comes from the same id space as the one-time prekeys
-    /// of the kind `ml-kem-1024`. In Oncekey's format it is `null`, because the id of the signed
-    /// prekey stands for both.
-    #[cfg_attr(feature = "serde", serde(default))]
-    pub id: Option<OneTimePreKeyId>,
-    /// The public key, 1,568 bytes. In libsignal's format a type byte precedes them.
+    /// The public key of ML-KEM-1024, 1,568 bytes.
     pub key: ByteString,
     /// The identity key's signature.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Signature))]
     pub signature: ByteString,
 }
 
 /// A one-time prekey (OPK), or a last-resort prekey.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OneTimePreKey {
-    /// The id under which the device stores the private key; 0 for a KeyPackage without one.
+    /// The id under which the device stores the private key; 0 for a key without one.
     pub id: OneTimePreKeyId,
     /// The public key, or a KeyPackage as an MLSMessage.
     pub key: ByteString,
     /// The identity key's signature. It is empty if the key is unsigned, or is a KeyPackage, which
-    /// contains its own. In Oncekey's format, one signature may cover a batch of prekeys. Its 64
-    /// bytes are then followed by up to four hashes, which prove that this prekey is in the batch.
-    #[cfg_attr(feature = "serde", serde(default))]
+    /// contains its own.
     pub signature: ByteString,
 }
 
@@ -166,7 +139,6 @@ impl SignedPreKey {
             expires: Some(UnixSeconds(u32::MAX.into())),
             signature: vec![4; 64].into(),
             kem: Some(KemPreKey {
-                id: None,
                 key: [&[7; 28], &id.to_be_bytes()[..]].concat().into(),
                 signature: vec![8; 64].into(),
             }),

@@ -62,15 +62,6 @@ impl PreKeyKind {
         }
     }
 
-    /// Whether the last-resort prekey of this kind is [part of the signed
-    /// prekey](crate::key::SignedPreKey::kem).
-    pub fn has_last_resort_in_signed_prekey(self) -> bool {
-        match self {
-            Self::MlKem1024 => true,
-            Self::X25519 | Self::KeyPackage(_) => false,
-        }
-    }
-
     /// The number that stands for the kind in binary formats.
     pub fn number(self) -> u32 {
         match self {

@@ -71,6 +71,9 @@ pub const USERS_PER_FETCH_MAX: usize = 64;
 pub const PREKEY_KINDS_MAX: usize = 8;
 /// Length of a prekey or a signature in bytes; leaves room for KEM prekeys.
 pub const PUBLIC_KEY_MAX_BYTES: usize = 2048;
+/// Length of the signature of an opaque prekey in bytes. With longer ones, the bundles of a user
+/// could take more memory than those of any other format.
+pub const OPAQUE_SIGNATURE_MAX_BYTES: usize = 512;
 /// Length of an identity key in bytes: that of ML-DSA-87.
 pub const IDENTITY_KEY_MAX_BYTES: usize = 2592;
 /// Length of a KeyPackage in bytes. The largest post-quantum suite needs 15 KiB, and leaves the
@@ -111,9 +114,9 @@ pub const PROPOSAL_QUEUE_MAX_BYTES: usize = 16 * ENTRY_MAX_BYTES;
 /// Fetches that a shard remembers for retries. Above this limit, the oldest are forgotten early.
 /// Enough for ten minutes with 28,000 fetches per second.
 pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;
-/// Callers' token buckets in a user's overflow record. Above this limit, those that refill soonest
-/// are dropped.
-pub const OVERFLOW_CALLERS_MAX: usize = 64;
+/// Callers' token buckets in a user's overflow record. A caller has one for each device that it has
+/// fetched. Above this limit, those that refill soonest are dropped.
+pub const OVERFLOW_CALLERS_MAX: usize = 256;
 
 /// The latest epoch that a restore may start, in Unix milliseconds (the year 2065). After a
 /// restore, the 32-bit registration ids continue from the epoch in seconds, so a clock that is far

@@ -37,7 +37,7 @@ numbers! {
     NodeId(u64) = "A node of the cluster.";
     ShardId(u16) = "A shard.";
     DeviceId(u32) = "A device of a user.";
-    RegistrationId(u32) = "A registration of a device; grows with every new one.";
+    RegistrationId(u32) = "An installation of a device; grows with every new one.";
     SignalRegistrationId(u32) = "The registration id of libsignal. The device chooses it.";
     SignedPreKeyId(u32) = "A signed prekey of a device.";
     OneTimePreKeyId(u32) = "A one-time or last-resort prekey. Each kind of each device has its own ids.";

@@ -133,7 +133,7 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 8,
+  "version": 9,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,

@@ -16,12 +16,8 @@ pub(crate) fn system() -> Arc<dyn Network> {
 }
 
 impl Network for SystemNetwork {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        Tcp.bind(address, buffer_bytes)
+    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        Tcp.bind(address)
     }
 
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {

@@ -24,11 +24,7 @@ use crate::{
     auth::{Authenticator, KeysError, RequiredAuth},
     background::{failures, tlog},
     config::{Auth, Config},
-    http::{
-        client,
-        listener::{BUFFER_BYTES, HttpListener},
-        timeouts::Timeouts,
-    },
+    http::{client, listener::HttpListener, timeouts::Timeouts},
     limits::addresses::Addresses,
     routes::{operations::OPERATIONS, router},
     telemetry::{
@@ -128,8 +124,8 @@ impl Server {
         // Bind first, so that an address that is in use is reported before the node touches its
         // disk.
         let network = &*config.node.environment.network;
-        let public = bind(network, config.public, Some(BUFFER_BYTES)).await?;
-        let admin = bind(network, config.admin, None).await?;
+        let public = bind(network, config.public).await?;
+        let admin = bind(network, config.admin).await?;
         let node = Node::start(config.node.clone()).await?;
 
         let reload = Arc::new(Notify::new());
@@ -313,13 +309,9 @@ fn tracing(config: &mut Config) -> Result<Tracing, StartError> {
 
 type Bound = (Box<dyn oncekey_raft::environment::Listener>, SocketAddr);
 
-async fn bind(
-    network: &dyn Network,
-    address: SocketAddr,
-    buffer_bytes: Option<u32>,
-) -> Result<Bound, StartError> {
+async fn bind(network: &dyn Network, address: SocketAddr) -> Result<Bound, StartError> {
     let failed = |source| StartError::Listen { address, source };
-    let listener = network.bind(address, buffer_bytes).await.map_err(failed)?;
+    let listener = network.bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
     Ok((listener, bound))
 }

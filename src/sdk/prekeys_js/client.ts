@@ -29,10 +29,18 @@ export type CallOptions = Pick<Request, "signal" | "signer">;
 export type WriteOptions = CallOptions & { time?: number };
 /**
  * With the other user's `accessKey`, a request is anonymous. With `onBehalfOf`, a backend names the
- * sender, whose rate limits then apply. Pass an `idempotencyKey` if you may repeat a fetch within
- * ten minutes; the default is a random one.
+ * sender, whose rate limits then apply. With `onBehalfOfDevice` too, each of the sender's devices
+ * has its own limit of fetches. Pass an `idempotencyKey` if you may repeat a fetch within ten
+ * minutes; the default is a random one.
  */
-export type ReadOptions = CallOptions & { accessKey?: string; onBehalfOf?: string; idempotencyKey?: string };
+export type ReadOptions = CallOptions & {
+  accessKey?: string;
+  onBehalfOf?: string;
+  onBehalfOfDevice?: number;
+  idempotencyKey?: string;
+};
+/** `list` adds the ids of the one-time prekeys, or the signed prekey and the last-resort keys. */
+export type CountOptions = CallOptions & { list?: readonly ("ids" | "reusable_keys")[] };
 export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly number[] };
 /** The epoch rises when the cluster is restored from a backup. */
 export type Reply<T> = T & { epoch: number };
@@ -73,8 +81,9 @@ export class Client {
    * Returns how many keys the cluster has left for a device, and the ids of its signed prekey and
    * last-resort keys.
    */
-  async count(user: string, device: number, options?: CallOptions): Promise<Reply<wire.Counts>> {
-    return this.call({ method: "GET", path: `${devicePath(user, device)}/keys`, expects: "pools" }, options);
+  async count(user: string, device: number, options?: CountOptions): Promise<Reply<wire.Counts>> {
+    const query = options?.list?.length ? `?list=${options.list.join(",")}` : "";
+    return this.call({ method: "GET", path: `${devicePath(user, device)}/keys${query}`, expects: "pools" }, options);
   }
 
   /**
@@ -82,8 +91,7 @@ export class Client {
    * in `devices`.
    */
   async fetchBundles(user: string, options: FetchOptions = {}): Promise<Reply<wire.Fetched>> {
-    const devices = options.devices && [...new Set(options.devices)].sort((a, b) => a - b);
-    const body = JSON.stringify({ kinds: options.kinds, devices });
+    const body = JSON.stringify({ kinds: options.kinds, devices: options.devices });
     return this.call({ method: "POST", path: `${userPath(user)}/bundles`, body, expects: "bundles" }, options);
   }
 
@@ -169,7 +177,7 @@ export class Client {
   /** @internal */
   async call<T>(request: Request, options: ReadOptions = {}): Promise<Reply<T>> {
     const { backendKey, token, timeoutMs, anonymousFetch } = this.#options;
-    const { signal, signer, onBehalfOf, idempotencyKey = crypto.randomUUID() } = options;
+    const { signal, signer, onBehalfOf, onBehalfOfDevice, idempotencyKey = crypto.randomUUID() } = options;
     const retryUntil = performance.now() + (timeoutMs ?? 30_000);
     const deadline = { retryUntil, allowsSlowLink: !backendKey && !timeoutMs };
 
@@ -177,6 +185,7 @@ export class Client {
     const isFetch = request.path.endsWith("/bundles");
     if (isFetch) headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
     if (onBehalfOf !== undefined) headers["oncekey-on-behalf-of"] = encodeUser(onBehalfOf);
+    if (onBehalfOfDevice !== undefined) headers["oncekey-on-behalf-of-device"] = `${onBehalfOfDevice}`;
 
     // Test for the property and not for its value. If an access key is `undefined` by mistake, the
     // call must fail instead of identifying the user with the token.

@@ -6,6 +6,7 @@ export {
   Client,
   type CallOptions,
   type ClientOptions,
+  type CountOptions,
   type FetchOptions,
   type ReadOptions,
   type WriteOptions,

@@ -63,19 +63,20 @@ export class SignalDevice extends Device<SignalBundle, ReadOptions> {
   }
 
   protected override parse(bundle: wire.Bundle): SignalBundle | undefined {
-    const signed = bundle.signed_prekey;
-    if (bundle.identity_key.kind !== "curve25519" || !signed) return undefined;
+    const { signed_prekey: signed, registration_id: registrationId } = bundle;
+    if (bundle.identity_key.kind !== "curve25519" || !signed || registrationId === undefined) return undefined;
 
-    const prekeyOf = (kind: string) => bundle.one_time_prekeys.find((entry) => entry.kind === kind)?.prekey;
-    const curve = prekeyOf("x25519");
-    const kyber = prekeyOf(KYBER) ?? signed.kem;
+    const takenOf = (kind: string) => bundle.one_time_prekeys.find((entry) => entry.kind === kind);
+    const curve = takenOf("x25519")?.prekey;
+    const takenKyber = takenOf(KYBER);
+    const kyber = takenKyber?.prekey ?? takenKyber?.last_resort;
     return {
       device: bundle.device,
-      registrationId: bundle.registration_id,
+      registrationId,
       identityKey: decode(bundle.identity_key.key),
       preKey: curve ? { id: curve.id, key: decode(curve.key) } : null,
       signedPreKey: decodeSigned(signed),
-      kyberPreKey: kyber ? { ...decodeSigned(kyber), lastResort: kyber === signed.kem } : null,
+      kyberPreKey: kyber ? { ...decodeSigned(kyber), lastResort: !takenKyber?.prekey } : null,
     };
   }
 }

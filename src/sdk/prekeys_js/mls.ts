@@ -64,7 +64,7 @@ export class MlsDevice extends Device<MlsBundle, ReadOptions & { suite?: number 
   }
 
   protected override parse({ device, one_time_prekeys: [taken] }: wire.Bundle): MlsBundle | undefined {
-    if (!taken?.prekey) return undefined;
-    return { device, keyPackage: decode(taken.prekey.key), lastResort: taken.status !== "issued" };
+    const keyPackage = taken?.prekey ?? taken?.last_resort;
+    return keyPackage && { device, keyPackage: decode(keyPackage.key), lastResort: !taken?.prekey };
   }
 }

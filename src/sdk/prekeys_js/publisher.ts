@@ -260,13 +260,14 @@ export class Publisher {
    * Brings the state in line with what the cluster reports, and schedules a replacement of all keys
    * if they disagree.
    */
-  async #reconcile({ pools, signed_prekey, access_key, epoch }: Reply<wire.Counts>): Promise<void> {
+  async #reconcile({ pools, signed_prekey_id, access_key, epoch }: Reply<wire.Counts>): Promise<void> {
     const { state } = this;
     const { library } = this.context;
     const poolOf = (kind: string) => pools.find((pool) => pool.kind === kind);
 
     // The ids of the cluster's reusable keys show which of our uploads is its latest.
-    const ids = library.reusable.map(({ kind }) => (kind === "signed" ? signed_prekey : poolOf(kind)?.last_resort));
+    const idOf = (kind: string) => (kind === "signed" ? signed_prekey_id : poolOf(kind)?.last_resort_id);
+    const ids = library.reusable.map(({ kind }) => idOf(kind));
     const isCurrent = (keys: Key[]) => ids.every((id) => keys.some((key) => key.id === id));
     if (state.pending && isCurrent(state.pending.keys)) this.#confirm();
     if (epoch === state.epoch && isCurrent(state.retired.filter((key) => key.isConfirmed)))
@@ -316,9 +317,11 @@ export class Publisher {
     let bytesLeft = UPLOAD_BYTES / 4 ** state.failedUploads;
     await save();
 
-    // Make the keys. When the request is full, cutting `keys` short also ends the loop.
-    const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, one_time_prekeys: [] }));
+    // `maintain` refills at the low watermark, so rationing begins only while the device is offline.
+    const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, rationed: true, one_time_prekeys: [] }));
     const body = { ...registration, pools };
+
+    // Make the keys. When the request is full, cutting `keys` short also ends the loop.
     for (const [index, key] of keys.entries()) {
       const prekey = await library.make(key);
       const pool = pools.find(({ kind }) => kind === key.kind);

@@ -5,12 +5,30 @@ export type Problem = { status: number; code: string; detail: string; pointer?: 
 export type IdentityKey = { kind: string; key: string };
 export type PreKey = { id: number; key: string; signature?: string };
 export type NewPreKey = Omit<PreKey, "id"> & { id?: number };
-export type PoolKeys = { kind: string; one_time_prekeys?: NewPreKey[]; last_resort?: NewPreKey; replace?: boolean };
-export type Pool = { kind: string; count: number; low_watermark: number; last_resort?: number };
 export type AccessKey = { time: number; hash: string };
 /** A part of a publish that was left out, and the time of the later write that has decided it. */
 export type Superseded = { pointer: string; time: number };
 export type Published = { added: number; skipped: number; superseded: Superseded[]; pools: Pool[] };
+
+export interface PoolKeys {
+  kind: string;
+  one_time_prekeys?: NewPreKey[];
+  last_resort?: NewPreKey;
+  replace?: boolean;
+  /** Hands out the last quarter slowly. Set it only for an app that refills at `low_watermark`. */
+  rationed?: boolean;
+}
+
+export interface Pool {
+  kind: string;
+  count: number;
+  low_watermark: number;
+  last_resort_id?: number;
+  /** Inclusive ranges. Only a count that lists `ids` has them. */
+  ids?: [number, number][];
+  /** Only a count that lists `reusable_keys` has it. */
+  last_resort?: PreKey;
+}
 
 export interface Keys {
   identity_key?: IdentityKey;
@@ -23,7 +41,9 @@ export interface Keys {
 export interface Counts {
   identity_key: IdentityKey;
   registration_id?: number;
-  signed_prekey?: number;
+  signed_prekey_id?: number;
+  /** Only a count that lists `reusable_keys` has it. */
+  signed_prekey?: PreKey;
   signed_prekey_age_ms?: number;
   pools: Pool[];
   access_key?: AccessKey;
@@ -32,9 +52,11 @@ export interface Counts {
 export interface Bundle {
   device: number;
   identity_key: IdentityKey;
-  registration_id: number;
-  signed_prekey?: PreKey & { kem?: PreKey | null };
-  one_time_prekeys: { kind: string; status: string; prekey?: PreKey | null }[];
+  installation: number;
+  registration_id?: number;
+  signed_prekey?: PreKey;
+  /** A sender uses `prekey ?? last_resort`. Only a backend gets the `count` of keys that are left. */
+  one_time_prekeys: { kind: string; status: string; prekey?: PreKey; last_resort?: PreKey; count?: number }[];
 }
 
 /**
@@ -44,13 +66,13 @@ export interface Bundle {
 export type Fetched = { bundles: Bundle[]; as_of?: number | null };
 export type User = { devices: Device[]; as_of?: number | null };
 /**
- * `registration` changes when the device is reinstalled, which invalidates your sessions with it.
+ * `installation` changes when the device is reinstalled, which invalidates your sessions with it.
  */
 export type Device = {
   device: number;
   identity_key: IdentityKey;
   authentication_key?: string;
-  registration: number;
+  installation: number;
   last_active: number;
 };
 export type Result = { user: string; fetched?: Fetched; found?: User; problem?: Problem };

@@ -21,7 +21,7 @@ use oncekey_server::{Config, Overrides, Server};
 use oncekey_storage::SimDisks;
 use oncekey_testnet::{BUFFER_BYTES, TestNetwork};
 use oncekey_tlog::TlogPolicy;
-use oncekey_types::{BackupId, ByteString, Epoch, HashRange};
+use oncekey_types::{BackupId, ByteString, Epoch, HashRange, PreKeyKind};
 use oncekey_x3dh::{Address, keys::OperatorKeyPair};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -85,7 +85,6 @@ impl Node {
         config.node.state_cache_bytes = 1 << 20;
         config.http.caller_units.per_s = 0;
         config.node.policy.per_caller.capacity = 0;
-        config.node.policy.per_target.capacity = 0;
         config.tlog = witness.map(Witness::for_nodes);
         config.node.environment = Environment {
             network: network.clone(),
@@ -149,13 +148,13 @@ impl Servers {
     }
 
     /// Fetches a device's bundle, as anybody with an account can.
-    pub(crate) async fn bundle(&self, device: &Address) -> Option<Bundle> {
+    pub(crate) async fn bundle(&self, device: &Address, kinds: &[PreKeyKind]) -> Option<Bundle> {
         let request = hyper::Request::post(path::user_bundles(&device.user_id()?))
             .header(HOST, ENDPOINTS[0])
             .header(AUTHORIZATION, format!("Bearer {}", self.issuer.token("anybody", "")))
             .header(header::IDEMPOTENCY_KEY, rand::random::<u128>().to_string())
             .header(CONTENT_TYPE, "application/json")
-            .body(json!({"devices": [device.device()]}).to_string().into());
+            .body(json!({"devices": [device.device()], "kinds": kinds}).to_string().into());
         let public = self.honest.lock().public;
         let response = send(&self.network, public, request.unwrap()).await;
         serde_json::from_slice::<Fetched>(response.body()).ok()?.bundles.pop()

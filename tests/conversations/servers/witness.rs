@@ -30,7 +30,7 @@ impl Witness {
     pub(super) async fn start(network: &TestNetwork, clock: Clock) -> Self {
         let key = Arc::new(Cosigner::new("witness.example", &[1; 32]).unwrap());
         let secret = Secret::from_text(&"02".repeat(32)).unwrap();
-        let listener = network.bind(any_port(), None).await.unwrap();
+        let listener = network.bind(any_port()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let log = secret.policy(NAME, Epoch::FIRST, None);
         let policy = format!("{log}witness w {} http://{address}\nquorum w\n", key.public());

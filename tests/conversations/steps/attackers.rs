@@ -1,7 +1,7 @@
 //! What the carrier, lying servers, hostile peers and thieves do.
 
 use oncekey_client::{TrustDecision, internal::ListChange};
-use oncekey_types::{AccessKey, ByteString, Seq};
+use oncekey_types::{AccessKey, ByteString, PreKeyKind, Seq};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::users;
@@ -239,7 +239,8 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
             }
         }
         Forgery::Message | Forgery::EmptyMessage | Forgery::UndecryptableMessage => {
-            let fetched = world.servers.bundle(&world.installs[to].address).await?;
+            let fetched =
+                world.servers.bundle(&world.installs[to].address, &[PreKeyKind::MlKem1024]).await?;
             let bundle = forger::parse_bundle(&world.installs[to].keys, fetched);
             let id = world.compose(from, &[world.user(to)]);
             let content = Content { id: &id, body: &world.ledger.messages[&id].body };

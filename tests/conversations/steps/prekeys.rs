@@ -6,6 +6,7 @@ use crate::{
     servers::{Conditions, Loss},
     world::{Owner, World},
 };
+use oncekey_types::PreKeyKind;
 
 fn lose_uploads(world: &World, id: Id) {
     world.installs[id].link.set(Conditions { loss: Some(Loss::Uploads), ..Conditions::default() });
@@ -13,7 +14,7 @@ fn lose_uploads(world: &World, id: Id) {
 
 /// Takes a one-time prekey of the device, and returns whether there was one.
 async fn take_prekey(world: &World, id: Id) -> bool {
-    let bundle = world.servers.bundle(&world.installs[id].address).await;
+    let bundle = world.servers.bundle(&world.installs[id].address, &[PreKeyKind::X25519]).await;
     bundle.is_some_and(|bundle| bundle.one_time_prekeys.iter().any(|slot| slot.prekey.is_some()))
 }
 
@@ -33,7 +34,14 @@ pub(super) async fn install_on_bad_link(world: &mut World, user: User) {
 /// The message that is on its way must still arrive.
 pub(super) async fn rotate_signed_prekey(world: &mut World, id: Id, other: Id) {
     let current = async |world: &World| {
-        Some(world.servers.bundle(&world.installs[id].address).await?.signed_prekey?.id)
+        Some(
+            world
+                .servers
+                .bundle(&world.installs[id].address, &[PreKeyKind::X25519])
+                .await?
+                .signed_prekey?
+                .id,
+        )
     };
     world.send(other, &[world.user(id)]).await;
     let before = current(world).await;

@@ -18,7 +18,7 @@ use crate::support::file;
 /// The pages whose commands are run outside this module, each with the file of its test.
 const RUN_ELSEWHERE: [(&str, &str); 7] = [
     ("docs/build/libsignal.md", "tests/interop/prekeys_js.rs"),
-    ("docs/build/migration.md", "tests/interop/migration.rs"),
+    ("docs/backend/migration.md", "tests/interop/migration.rs"),
     ("docs/build/mls.md", "tests/interop/prekeys_js.rs"),
     ("docs/operate/kubernetes.md", "tests/interop/kubernetes/applied.rs"),
     ("docs/operate/production.md", "tests/e2e/production.rs"),
@@ -43,7 +43,7 @@ fn pages_in(folder: &str) -> Result<Vec<String>> {
 
 #[test]
 fn every_command_of_the_book_is_run_by_a_test_or_says_why_not() -> Result<()> {
-    let mut tested = vec![tutorial::README, tutorial::TUTORIAL, tutorial::HTTP_API];
+    let mut tested = vec![tutorial::README, tutorial::TUTORIAL, tutorial::FOUR_CALLS];
     tested.push(import::PAGE);
     tested.extend(operate::CLUSTER_PAGES);
     tested.extend(operate::USER_PAGES);

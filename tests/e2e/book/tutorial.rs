@@ -15,7 +15,7 @@ use crate::support::{LIMIT, installed};
 
 pub(super) const README: &str = "README.md";
 pub(super) const TUTORIAL: &str = "docs/start.md";
-pub(super) const HTTP_API: &str = "docs/reference/http-api.md";
+pub(super) const FOUR_CALLS: &str = "docs/backend/four-calls.md";
 
 /// The base port that the pages assume.
 const WRITTEN_BASE_PORT: u16 = 8700;
@@ -83,7 +83,7 @@ async fn run_examples(shell: &Shell, page: &Page, base: u16) -> Result<()> {
 async fn the_four_calls_print_what_the_page_shows() -> Result<()> {
     installed("curl")?;
     installed("jq")?;
-    let mut page = Page::read(HTTP_API)?;
+    let mut page = Page::read(FOUR_CALLS)?;
     let base = free_base_port()?;
     let shell = Shell::new()?;
     let (mut dev, _) = start_cluster(&shell, &page.script("oncekey dev ")?, base).await?;

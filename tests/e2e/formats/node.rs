@@ -16,6 +16,7 @@ use oncekey_api::{
     import::{Device, Imported},
     keys::{self, PreKey, Published},
     path,
+    prekey::{self, SignedPreKey},
     user::User,
 };
 use oncekey_harness::{
@@ -26,10 +27,7 @@ use oncekey_local::{
     ports::Port,
     wait::{self, Seen},
 };
-use oncekey_types::{
-    NodeId, Seq,
-    key::{KemPreKey, OneTimePreKey, SignedPreKey},
-};
+use oncekey_types::{NodeId, Seq};
 use serde_json::{Value, json};
 
 use crate::support::{LIMIT, program::succeeds};
@@ -40,7 +38,7 @@ const ERASED: [&str; 2] = ["erased early", "erased late"];
 
 fn one_node() -> Builder {
     let node = oncekey_harness::builder().nodes(1).authenticated().set("auth.devices", "token");
-    node.set("policy.per_target_capacity", 0)
+    node.set("policy.per_caller_capacity", 0)
         .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
         // These tests send most requests once, also on a busy machine.
         .set("http.fetch_timeout_ms", 30_000)
@@ -103,9 +101,8 @@ async fn check_device(cluster: &Cluster, device: &Device) -> Result<()> {
     for number in [2, 0, 1, 3] {
         let bundle = fetch(cluster, device, number).await?;
         for (pool, got) in device.pools.iter().zip(&bundle.one_time_prekeys) {
-            let last_resort = pool.last_resort.as_ref().filter(|_| pool.kind.is_key_package());
-            let expected = pool.one_time_prekeys.get(number).or(last_resort);
-            let prekey = got.prekey.clone().map(as_published);
+            let expected = pool.one_time_prekeys.get(number).or(pool.last_resort.as_ref());
+            let prekey = got.prekey.clone().or(got.last_resort.clone()).map(as_published);
             ensure!(prekey.as_ref() == expected, "fetch {number} gets {got:?}");
         }
     }
@@ -122,7 +119,7 @@ async fn publish_again(cluster: &Cluster, device: &Device) -> Result<Reply> {
     http.json(Method::POST, &url, &[], &body).await
 }
 
-fn as_published(OneTimePreKey { id, key, signature }: OneTimePreKey) -> PreKey {
+fn as_published(prekey::PreKey { id, key, signature }: prekey::PreKey) -> PreKey {
     PreKey { id: Some(id.0), key, signature }
 }
 
@@ -188,11 +185,8 @@ async fn fetch(cluster: &Cluster, device: &Device, number: usize) -> Result<Bund
     ensure!(bundle.identity_key == device.identity_key);
     if let Some(expected) = &device.signed_prekey {
         let signed = bundle.signed_prekey.clone().context("the signed prekey is missing")?;
-        let SignedPreKey { id, key, signature, created, expires, kem } = signed;
+        let SignedPreKey { id, key, signature, created, expires } = signed;
         ensure!(keys::SignedPreKey { id, key, signature, created, expires } == *expected);
-        let KemPreKey { id, key, signature } = kem.context("the last-resort prekey is missing")?;
-        let last_resort = PreKey { id: id.map(|id| id.0), key, signature };
-        ensure!(Some(last_resort) == device.pools[1].last_resort);
     }
     ensure!(bundle.registration_id == device.registration_id);
     ensure!(bundle.one_time_prekeys.len() == kinds.len());

@@ -1,4 +1,4 @@
-//! An app of libsignal or MLS. Its prekeys are valid, but nobody has their secrets.
+//! An app of libsignal, MLS or Olm. Its prekeys are valid, but nobody has their secrets.
 
 use std::collections::BTreeMap;
 
@@ -29,10 +29,12 @@ pub enum Protocol {
     X3dh,
     Pqxdh,
     Mls,
+    /// Opaque keys, with a last-resort prekey in place of a signed one.
+    Olm,
 }
 
 impl Protocol {
-    pub const ALL: [Self; 3] = [Self::X3dh, Self::Pqxdh, Self::Mls];
+    pub const ALL: [Self; 4] = [Self::X3dh, Self::Pqxdh, Self::Mls, Self::Olm];
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +68,7 @@ impl App {
 
     pub(super) fn kinds(&self) -> &'static [PreKeyKind] {
         match self.protocol {
-            Protocol::X3dh => &[PreKeyKind::X25519],
+            Protocol::X3dh | Protocol::Olm => &[PreKeyKind::X25519],
             Protocol::Pqxdh => &[PreKeyKind::X25519, PreKeyKind::MlKem1024],
             Protocol::Mls => &[PreKeyKind::KeyPackage(1), PreKeyKind::KeyPackage(3)],
         }
@@ -89,7 +91,10 @@ impl App {
                 app.latest(kind, Role::Reusable, 0).into_iter().next()
             }
         });
-        keys.identity_key = self.rng.random_bool(0.5).then(|| self.identity_key());
+
+        // Only its identity key tells the servers which installation an opaque upload is from.
+        let names_identity = self.rng.random_bool(0.5) || self.protocol == Protocol::Olm;
+        keys.identity_key = names_identity.then(|| self.identity_key());
         keys.replace_identity_key = keys.identity_key.is_some() && self.rng.random();
         keys.pools.iter_mut().for_each(|pool| pool.replace = self.rng.random_ratio(1, 5));
         keys
@@ -110,7 +115,10 @@ impl App {
         let is_own = |id, key: &ByteString| {
             self.prekeys.values().flatten().any(|own| own.id == Some(id) && own.key == *key)
         };
-        let mut pooled = bundle.one_time_prekeys.iter().filter_map(|pool| pool.prekey.as_ref());
+        let mut pooled = bundle
+            .one_time_prekeys
+            .iter()
+            .flat_map(|pool| pool.prekey.iter().chain(&pool.last_resort));
         bundle.identity_key == self.identity_key()
             && bundle.signed_prekey.iter().all(|signed| is_own(signed.id.0, &signed.key))
             && pooled.all(|prekey| is_own(prekey.id.0, &prekey.key))
@@ -126,7 +134,9 @@ impl App {
             let one_time_prekeys = self.latest(kind, Role::OneTime, count);
             let mut pool = PoolKeys { kind, one_time_prekeys, ..PoolKeys::default() };
             match kind {
-                PreKeyKind::X25519 => keys.signed_prekey = reusable(self, kind).map(signed_prekey),
+                PreKeyKind::X25519 if self.protocol != Protocol::Olm => {
+                    keys.signed_prekey = reusable(self, kind).map(signed_prekey)
+                }
                 _ => pool.last_resort = reusable(self, kind),
             }
             keys.pools.push(pool);
@@ -145,11 +155,13 @@ impl App {
 
     pub(super) fn identity_key(&self) -> IdentityKey {
         let public = self.identity.verifying_key();
-        if self.protocol == Protocol::Mls {
-            return IdentityKey { kind: IdentityKind::Ed25519, key: public.to_bytes().into() };
-        }
-        let key = [&[CURVE25519_TYPE][..], public.to_montgomery().as_bytes()].concat();
-        IdentityKey { kind: IdentityKind::Curve25519, key: key.into() }
+        let curve25519 = [&[CURVE25519_TYPE][..], public.to_montgomery().as_bytes()].concat();
+        let (kind, key) = match self.protocol {
+            Protocol::X3dh | Protocol::Pqxdh => (IdentityKind::Curve25519, curve25519),
+            Protocol::Mls => (IdentityKind::Ed25519, public.to_bytes().into()),
+            Protocol::Olm => (IdentityKind::Opaque, public.to_bytes().into()),
+        };
+        IdentityKey { kind, key: key.into() }
     }
 
     fn prekey(&mut self, kind: PreKeyKind, role: Role) -> PreKey {

@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PublishKeys, Published};
-use oncekey_types::{PreKeyKind, TimestampMs, key::IdentityKey};
+use oncekey_types::{
+    PreKeyKind, TimestampMs,
+    key::{IdentityKey, IdentityKind},
+};
 
 #[derive(Clone)]
 pub(super) enum Request {
@@ -53,7 +56,7 @@ impl Reply {
     pub(super) fn counted(reply: KeyCounts) -> Self {
         Self::Counted {
             identity: Some(reply.identity_key),
-            signed_prekey: reply.signed_prekey.map(|id| id.0),
+            signed_prekey: reply.signed_prekey_id.map(|id| id.0),
             pools: levels(&reply.pools),
         }
     }
@@ -62,7 +65,7 @@ impl Reply {
 fn levels(pools: &[PoolCount]) -> Levels {
     let level = |pool: &PoolCount| Level {
         count: pool.count as usize,
-        last_resort: pool.last_resort.map(|id| id.0),
+        last_resort: pool.last_resort_id.map(|id| id.0),
     };
     pools.iter().map(|pool| (pool.kind, level(pool))).collect()
 }
@@ -187,12 +190,12 @@ impl State {
     fn publish(&mut self, keys: &PublishKeys, author: &IdentityKey) -> Reply {
         let Self { device, used, ended } = self;
         let time = keys.time;
-        let has_key_package = keys.pools.iter().any(|pool| {
+        let needs_no_signed_prekey = keys.pools.iter().any(|pool| {
             let has_keys = pool.last_resort.is_some() || !pool.one_time_prekeys.is_empty();
-            pool.kind.is_key_package() && has_keys
+            (pool.kind.is_key_package() || author.kind == IdentityKind::Opaque) && has_keys
         });
         let can_register =
-            keys.identity_key.is_some() && (keys.signed_prekey.is_some() || has_key_package);
+            keys.identity_key.is_some() && (keys.signed_prekey.is_some() || needs_no_signed_prekey);
 
         // Refuse the writes of former installations.
         let is_installed = device.identity.as_ref() == Some(author);

@@ -78,7 +78,6 @@ impl<'a> Round<'a> {
             .set("policy.per_caller_capacity", 0)
             .set("http.address_units_per_s", 0)
             .set("http.caller_units_per_s", 0)
-            .set("policy.per_target_capacity", 0)
             .set("policy.retry_window_ms", retry_window_ms)
             .set("storage.wal_segment_bytes", SEGMENT_BYTES)
             .set("storage.cache_bytes", 8 * 1024 * 1024)

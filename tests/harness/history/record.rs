@@ -3,11 +3,14 @@
 use std::{collections::BTreeMap, fmt};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use oncekey_api::keys;
+use oncekey_api::{
+    keys,
+    prekey::{PreKey, SignedPreKey},
+};
 use oncekey_types::{
     DeviceId, IdempotencyKey, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId,
     ShardId, SignedPreKeyId, TimestampMs, UserId,
-    key::{IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
+    key::{IdentityKey, IdentityKind},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -339,6 +342,7 @@ impl From<&IdentityKey> for Digest {
             IdentityKind::MlDsa44 => b"ml-dsa-44",
             IdentityKind::MlDsa65 => b"ml-dsa-65",
             IdentityKind::MlDsa87 => b"ml-dsa-87",
+            IdentityKind::Opaque => b"opaque",
             IdentityKind::Other => b"other",
         };
         Self::of(&[kind, &key.key.0])
@@ -356,7 +360,7 @@ impl From<&SignedPreKey> for Spk {
 impl From<&keys::SignedPreKey> for Spk {
     fn from(spk: &keys::SignedPreKey) -> Self {
         let keys::SignedPreKey { id, key, signature, created, expires } = spk.clone();
-        (&SignedPreKey { id, key, created, expires, signature, kem: None }).into()
+        (&SignedPreKey { id, key, created, expires, signature }).into()
     }
 }
 
@@ -364,15 +368,15 @@ impl From<&keys::PoolKeys> for Upload {
     fn from(pool: &keys::PoolKeys) -> Self {
         let opk = |prekey: &keys::PreKey| {
             let keys::PreKey { id, key, signature } = prekey.clone();
-            Opk::from(&OneTimePreKey { id: OneTimePreKeyId(id.unwrap_or(0)), key, signature })
+            Opk::from(&PreKey { id: OneTimePreKeyId(id.unwrap_or(0)), key, signature })
         };
         let opks = pool.one_time_prekeys.iter().map(opk).collect();
         Self { kind: pool.kind, replace: pool.replace, opks }
     }
 }
 
-impl From<&OneTimePreKey> for Opk {
-    fn from(opk: &OneTimePreKey) -> Self {
+impl From<&PreKey> for Opk {
+    fn from(opk: &PreKey) -> Self {
         Self(opk.id, Digest::of(&[&opk.key.0, &opk.signature.0]))
     }
 }

@@ -10,7 +10,7 @@ const INVALID = { name: "RefusedError", code: "access_key_invalid" };
 // A registered device. `open` is like a start of the app.
 async function install(user, { device = 1, signs } = {}) {
   const stores = new Stores(user, device);
-  stores.open = () => connect(stores, () => tokenOf(user, device), { poolSize: 8, ...(signs && signing(stores)) });
+  stores.open = () => connect(stores, () => tokenOf(user, device), { poolSize: 24, ...(signs && signing(stores)) });
   await stores.open().register();
   return stores;
 }

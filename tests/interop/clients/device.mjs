@@ -33,9 +33,10 @@ async function registered(user, options) {
 // Takes all one-time prekeys and the last resort, and checks that the device reads a message to
 // each.
 async function drain(bob) {
-  const [bundles, sender] = [[], connect(new Stores("alice"), () => bob.token)];
+  const bundles = [];
   do {
-    const [[bundle], alice] = [await sender.fetchBundles(bob.address.name()), new Stores(crypto.randomUUID())];
+    const alice = new Stores(crypto.randomUUID());
+    const [bundle] = await connect(alice, () => tokenOf(alice.address.name())).fetchBundles(bob.address.name());
     await signal.processPreKeyBundle(toPreKeyBundle(bundle), bob.address, alice.address, alice, alice);
     assert.equal(await decrypt(bob, alice.address, await encrypt(alice, bob.address, "text")), "text");
     bundles.push(bundle);
@@ -213,8 +214,10 @@ await step("a backend makes the four calls for a device with X3DH, which then ta
   const time = Date.now();
   assert.equal((await backend.publish("served", 1, keys, { time })).added, 2);
   const { bundles } = await backend.fetchBundles("served", { onBehalfOf: "zoë" });
-  assert.equal(bundles[0].one_time_prekeys[0].prekey.id, 1);
-  assert.equal((await backend.count("served", 1)).pools[0].count, 1);
+  const [{ prekey: taken, count }] = bundles[0].one_time_prekeys;
+  assert.deepEqual([taken.id, count], [1, 1]);
+  const listed = await backend.count("served", 1, { list: ["reusable_keys", "ids"] });
+  assert.deepEqual([listed.pools[0].ids, listed.signed_prekey], [[[2, 2]], keys.signed_prekey]);
 
   await bob.open({ kyber: false, deleteAfterMs: 0 }).maintain();
   const [{ preKey, kyberPreKey }] = await bob.open().fetchBundles("served");
@@ -225,6 +228,17 @@ await step("a backend makes the four calls for a device with X3DH, which then ta
   await backend.remove("served", 1);
   await assert.rejects(backend.publish("served", 1, keys, { time }), { code: "stale_write" });
   await assert.rejects(backend.count("served", 1), ({ problem }) => problem.status === 404);
+});
+
+await step("each device that a backend names has its own limit of fetches", async () => {
+  const backend = new Client({ nodes: nodes(), backendKey: await ask("backend key") });
+  await (await install("wanted")).open({ poolSize: 20 }).register();
+  const statusFor = async (onBehalfOfDevice) => {
+    const { bundles } = await backend.fetchBundles("wanted", { onBehalfOf: "zoë", onBehalfOfDevice });
+    return bundles[0].one_time_prekeys[0].status;
+  };
+  for (let fetches = 0; fetches < 6; fetches++) assert.equal(await statusFor(1), "issued");
+  assert.deepEqual([await statusFor(1), await statusFor(2)], ["withheld", "issued"]);
 });
 
 await step("a reinstall takes the place of the old installation only when it is told to", async () => {

@@ -67,7 +67,8 @@ async function mlsDevice(name) {
       }),
     async claim() {
       const { bundles } = await call("POST", `${user}/bundles`, { kinds: [kind] });
-      return Buffer.from(bundles[0].one_time_prekeys[0].prekey.key, "base64url");
+      const [taken] = bundles[0].one_time_prekeys;
+      return Buffer.from((taken.prekey ?? taken.last_resort).key, "base64url");
     },
     // Adds the KeyPackage to a new group, and checks the tree as a member does who joins.
     async add(message) {

@@ -8,11 +8,12 @@ import { ask, byHand, encode, nodes, step, tokenOf } from "./support.mjs";
 
 const [CURVE, KYBER] = ["x25519", "ml-kem-1024"];
 const leader = await ask("leader of", "bob");
+// The leader comes first, so that a request is likely to be cut off.
+const options = { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 };
 const [alice, bob] = await Promise.all(
   ["alice", "bob"].map(async (user) => {
     const [stores, token] = [new Stores(user), await tokenOf(user)];
-    // The leader comes first, so that a request is likely to be cut off.
-    const device = connect(stores, () => token, { nodes: [...new Set([leader, ...nodes()])], poolSize: 60 });
+    const device = connect(stores, () => token, options);
     await device.register();
     return Object.assign(stores, { device, hand: byHand(token, user) });
   }),
@@ -21,8 +22,16 @@ const state = () => Promise.all([CURVE, KYBER].map((kind) => bob.hand.pool(kind)
 const counts = async () => (await state()).map(({ count }) => count);
 const issued = { [CURVE]: new Set(), [KYBER]: new Set() };
 
-async function fetchFromBob(idempotencyKey) {
-  const [bundle, ...others] = await alice.device.fetchBundles("bob", { idempotencyKey });
+// A caller gets only six of Bob's prekeys an hour, so many callers take turns.
+const callers = [];
+for (let caller = 0; caller < 16; caller++) {
+  const token = await tokenOf(`caller-${caller}`);
+  callers.push(connect(new Stores(`caller-${caller}`), () => token, options));
+}
+let turn = 0;
+
+async function fetchFromBob(caller = callers[turn++ % callers.length], idempotencyKey) {
+  const [bundle, ...others] = await caller.fetchBundles("bob", { idempotencyKey });
   assert.equal(others.length, 0);
   for (const [kind, prekey] of [
     [CURVE, bundle.preKey],
@@ -53,7 +62,7 @@ await step("messages both ways", async () => {
 });
 
 await step("fetches while the leader is killed, and a retry through the other nodes", async () => {
-  const unfinished = await fetchFromBob("unfinished");
+  const unfinished = await fetchFromBob(alice.device, "unfinished");
   let isKilled = false;
   const killed = ask("kill", await ask("leader of", "bob")).then(() => (isKilled = true));
   while (!isKilled && issued[CURVE].size < 40) await fetchFromBob();
@@ -67,12 +76,12 @@ await step("fetches while the leader is killed, and a retry through the other no
 
 await step("a session that Bob starts", async () => talk(bob, alice, (await bob.device.fetchBundles("alice"))[0]));
 
-await step("drain the pools, and use the last resort", async () => {
+await step("rationing keeps the last keys of the pools, and the last resort takes their place", async () => {
   let bundle;
   do bundle = await fetchFromBob();
   while (bundle.preKey);
   assert(bundle.kyberPreKey.lastResort);
-  assert.deepEqual([await counts(), issued[CURVE].size, issued[KYBER].size], [[0, 0], 60, 60]);
+  assert.deepEqual([await counts(), issued[CURVE].size, issued[KYBER].size], [[13, 13], 47, 47]);
   await talk(alice, bob, bundle);
 });
 

@@ -1,23 +1,37 @@
-// Runs the example of docs/build/migration.md: two instances of the backend, apps that talk and
-// sign up all the time, and an operator whose moves are killed. A proxy in front of each node holds
-// chosen requests, so that a kill hits an exact point without a hook in the backend.
+// Runs the example of docs/backend: two instances of the backend, apps that talk and sign up all the
+// time, and an operator whose moves are killed. In the end the backend runs without PostgreSQL.
+// A proxy in front of each node holds chosen requests, so that a kill hits an exact point without a
+// hook in the backend.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
-import { once } from "node:events";
-import { copyFileSync, readFileSync } from "node:fs";
+import { EventEmitter, once } from "node:events";
+import { cpSync, readFileSync } from "node:fs";
 import http from "node:http";
+import { dirname } from "node:path";
+import { createInterface } from "node:readline";
 import { buffer, text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { ask, nodes, step, until } from "./support.mjs";
 
-const POOL = 6;
-const { example, guide, postgres, backendKey } = JSON.parse(await ask("setting"));
+const { repository, go, driver, postgres, backendKey } = JSON.parse(await ask("setting"));
 Object.assign(process.env, Object.fromEntries(postgres));
-copyFileSync(`${example}/app.mjs`, "app.mjs"); // Here it finds libsignal.
-const { App } = await import("./app.mjs");
+
+// The scripts find libsignal only in this folder.
+cpSync(`${repository}/deploy/example-backend`, "example", { recursive: true });
+cpSync("example/app.mjs", "app.mjs");
+for (const name of ["migration_apps.mjs", "migration_endpoints.mjs"]) {
+  cpSync(`${repository}/tests/interop/clients/${name}`, name);
+}
+const apps = await import("./migration_apps.mjs");
+const { backUp, runEndpoints } = await import("./migration_endpoints.mjs");
+const { expectCount, link, rotate, signUp, unlink, write, writeWithPrekeys, writeWithoutPrekeys } = apps;
+
+const pick = (items) => items[randomInt(items.length)];
+const page = (name) => readFileSync(`${repository}/docs/backend/${name}.md`, "utf8");
+assert(page("store").includes(readFileSync("example/oncekey.go", "utf8")), "store.md must show oncekey.go as it is");
 
 // The network between the backend and Oncekey.
 
@@ -30,7 +44,7 @@ function holdPublish(app, matches = () => true) {
   return new Promise((resolve) => (trap = { path: keysPath(app), matches, resolve }));
 }
 
-const keysPath = ({ user, device }) => `/v1/users/${encodeURIComponent(user)}/devices/${device}/keys`;
+const keysPath = ({ aci, device }) => `/v1/users/${encodeURIComponent(aci.user)}/devices/${device}/keys`;
 const hasPrekeys = ({ pools }) => pools.some((pool) => pool.one_time_prekeys);
 
 async function forward(node, { url, method, headers }, body) {
@@ -83,15 +97,23 @@ async function oncekeyHas(app) {
 // The operator.
 
 const proxies = await Promise.all(nodes().map(startProxy));
-const env = { ...process.env, ONCEKEY_ENDPOINTS: proxies.join(","), ONCEKEY_BACKEND_KEY: backendKey };
-const blocks = [...readFileSync(guide, "utf8").matchAll(/```sh\n(.*?)\n```/gs)];
+const env = {
+  ...process.env,
+  ONCEKEY_ENDPOINTS: proxies.join(","),
+  ONCEKEY_BACKEND_KEY: backendKey,
+  PATH: `${dirname(go)}:${process.env.PATH}`,
+  CGO_ENABLED: "0",
+  GOFLAGS: "-buildvcs=false -v",
+  GOPROXY: "off",
+};
+const blocks = [...page("migration").matchAll(/```sh\n(.*?)\n```/gs)];
 const commandsNotRun = new Set(blocks.flatMap(([, block]) => block.split("\n")));
 
 // Starts a command, which ends with this script at the latest.
 function start(command) {
   commandsNotRun.delete(command);
-  const words = command.replace(":8080", ":0").split(" ");
-  const child = spawn("setpriv", ["--pdeathsig=KILL", ...words], { cwd: example, env });
+  const script = `exec ${command.replace(":8080", ":0")}`;
+  const child = spawn("setpriv", ["--pdeathsig=KILL", "sh", "-c", script], { cwd: "example", env });
   return Object.assign(child, { errors: text(child.stderr), exited: once(child, "exit") });
 }
 
@@ -111,19 +133,23 @@ async function kill(child) {
 }
 
 const instances = [];
-const backends = [];
+const printed = new EventEmitter(); // The lines with which the backend wakes a device.
 
 async function startInstance(index) {
   instances[index] = start("./backend serve 127.0.0.1:8080");
-  const [line] = await once(instances[index].stdout, "data");
-  backends[index] = `${line}`.match(/http\S+/)[0];
+  const lines = createInterface({ input: instances[index].stdout });
+  const [line] = await once(lines, "line");
+  apps.backends[index] = line.match(/http\S+/)[0];
+  lines.on("line", (wake) => printed.emit(wake));
 }
 
-async function killAndRestartInstances() {
-  for (const [index, instance] of instances.entries()) {
-    await kill(instance);
-    await startInstance(index);
-  }
+async function restartInstance(index) {
+  await kill(instances[index]);
+  await startInstance(index);
+}
+
+async function restartInstances() {
+  for (const index of instances.keys()) await restartInstance(index);
 }
 
 async function sql(query) {
@@ -136,7 +162,7 @@ const countRows = async (rows) => Number(await sql(`SELECT count(*) FROM ${rows}
 // Kills `command` while it waits for the rows of `app` in `table`.
 async function killAtRows(command, table, app) {
   const locker = start("psql -XqAt");
-  locker.stdin.write(`BEGIN; SELECT pg_backend_pid() FROM ${table} WHERE user_id = '${app.user}' FOR UPDATE;\n`);
+  locker.stdin.write(`BEGIN; SELECT pg_backend_pid() FROM ${table} WHERE user_id = '${app.aci.user}' FOR UPDATE;\n`);
   const [lines] = await once(locker.stdout, "data");
   const blocked = `pg_stat_activity WHERE ${parseInt(lines)} = ANY (pg_blocking_pids(pid))`;
 
@@ -154,125 +180,83 @@ async function killAtPublish(app, matches) {
   const mover = start("./backend move 100");
   const deliverLate = await Promise.race([held, mover.exited]);
   await kill(mover);
-  await killAndRestartInstances();
+  await restartInstances();
   return deliverLate;
 }
 
-// The apps, and what is checked for every bundle and every message.
+// The crowd, which talks until the last steps.
 
-const installed = new Map();
-const handedOut = new Set();
-const lastResorts = new Set();
-let decrypted = 0;
+// Notes the periods in which a check of the crowd does not apply.
+class Periods {
+  #begun = 0;
+  #ended = 0;
 
-class ObservedApp extends App {
-  uploads = [];
-  prekeysHandedOut = 0;
+  async during(work) {
+    this.#begun++;
+    const result = await work();
+    this.#ended++;
+    return result;
+  }
 
-  async request(method, path, body) {
-    if (method === "PUT") this.uploads.push(body);
-    if (body?.pqLastResortPreKey) lastResorts.add(body.pqLastResortPreKey.key);
-
-    const reply = await super.request(method, path, body);
-    for (const bundle of reply?.devices ?? []) checkBundle(decodeURIComponent(path.split("/")[2]), bundle);
-    return reply;
+  // Returns a function that says whether a period has overlapped the time since this call.
+  watch() {
+    const endedBefore = this.#ended;
+    return () => this.#begun > endedBefore;
   }
 }
 
-function checkBundle(user, { deviceId, preKey, pqPreKey }) {
-  const owner = installed.get(`${user}.${deviceId}`);
-  assert(owner, `a removed device of ${user} is back`);
-  for (const { key } of [preKey, pqPreKey].filter((prekey) => prekey && !lastResorts.has(prekey.key))) {
-    assert(!handedOut.has(key), `a one-time prekey of ${user} was handed out twice`);
-    handedOut.add(key);
-    owner.prekeysHandedOut++;
-  }
-}
-
-const pick = (items) => items[randomInt(items.length)];
-
-async function install(user, options) {
-  const app = new ObservedApp({ backends, user, poolSize: POOL, ...options });
-  installed.set(`${app.address}`, app);
-  await app.signUp();
-  return app;
-}
-
-async function unlink(app) {
-  await app.unlink(app.device);
-  installed.delete(`${app.address}`);
-}
-
-async function write(sender, recipient) {
-  const greeting = `hello ${randomInt(2 ** 32)}`;
-  const messages = await sender.write(recipient.user, greeting);
-  assert(messages.some(({ to }) => to.deviceId() === recipient.device));
-  for (const message of messages) {
-    assert.equal(await installed.get(`${message.to}`).read(message), greeting);
-    decrypted++;
-  }
-}
-
-// Writes to `app` until its pools are empty, and returns how many prekeys each of the two had.
-async function drain(app) {
-  const before = app.prekeysHandedOut;
-  await until(`the pools of ${app.user} to be empty`, async () => {
-    await write(alice, app);
-    const counts = await app.request("GET", "/keys");
-    return counts.count + counts.pqCount === 0;
-  });
-  return (app.prekeysHandedOut - before) / 2;
-}
-
-async function expectRefill(app) {
-  await app.refill();
-  assert.equal(await drain(app), POOL, `${app.user} has not refilled`);
-}
-
+const moves = new Periods();
+const outages = new Periods();
 const crowd = [];
+let rounds = 0;
 let isTalking = true;
-let outages = 0;
-let isOncekeyUp = true;
 
-// No request of an app may fail, except a count while Oncekey is down.
-async function talk(sender) {
-  for (let round = 0; isTalking; round++) {
-    const app = pick(crowd);
-    await write(sender, app);
-    if (round % 7 === 0) await app.rotate();
-    if (round % 20 === 0) crowd.push(await install(`${pick("abcdefgh")}|zoë/${sender.user} ${round}`));
+// Every message must arrive. Other requests may fail only while Oncekey does, and a sender may go
+// without one-time prekeys only then, or during a move.
+async function talk() {
+  for (; isTalking; rounds++) {
+    const [sawMove, sawOutage] = [moves.watch(), outages.watch()];
+    const user = pick(crowd);
+    try {
+      for (const app of apps.appsOf(user)) await (rounds % 7 === 0 ? rotate(app) : app.sync());
+      if (rounds % 25 === 0) crowd.push((await signUp(`${pick("abcdefgh")}|zoë/${rounds}`)).aci.user);
+    } catch (error) {
+      if (!sawOutage() || error.status !== 503) throw error;
+    }
 
-    const outagesBefore = outages;
-    await app.refill().catch((error) => {
-      const sawOutage = !isOncekeyUp || outages > outagesBefore;
-      if (!sawOutage || !error.message.includes("503")) throw error;
-    });
-    await sleep(80);
+    const bundles = await write(user);
+    const lacksPrekeys = bundles.some((bundle) => apps.oneTimePrekeys(bundle).length < 2);
+    assert(!lacksPrekeys || sawMove() || sawOutage(), `a sender to ${user} has got no one-time prekey`);
+    await sleep(100); // This paces the load.
   }
-}
-
-async function duringOutage(work) {
-  isOncekeyUp = false;
-  await work();
-  isOncekeyUp = true;
-  outages++;
 }
 
 // The migration. A move takes the users in the order of their names. The crowd leaves the named
 // users alone.
 
-await run("psql -v ON_ERROR_STOP=1 -f schema.sql");
+await run(`go mod edit -replace github.com/lib/pq=${driver}`);
+// With an empty cache the build is slow, and its progress shows the test that this script is alive.
+const build = start("go build");
+build.stderr.on("data", (progress) => process.stdout.write(progress));
+await finish(build);
+await run("psql -v ON_ERROR_STOP=1 -f migration.sql");
 await Promise.all([0, 1].map(startInstance));
-const alice = await install("auth0|alicé 100%");
-const victims = await Promise.all(["bob", "carol", "dave", "erin", "frank"].map((user) => install(user)));
-const [bob, carol, dave, erin, frank] = victims;
-const grace = await install("grace");
-const pioneers = await sql("SELECT 'user' || n FROM generate_series(1, 999) n WHERE bucket('user' || n) = 0 LIMIT 2");
-const [fullUser, busyUser] = pioneers.split("\n");
-const full = await install(fullUser, { poolSize: 100 });
-crowd.push(await install(busyUser), await install(busyUser, { device: 2 }));
-const senders = await Promise.all(["sam", "sue"].map((user) => install(user)));
-const talking = Promise.all(senders.map(talk));
+
+async function nameWith(prefix, condition) {
+  return sql(`SELECT name FROM generate_series(1, 9999) n, concat('${prefix}', n) name WHERE ${condition} LIMIT 1`);
+}
+
+const alice = await signUp("auth0|alicé 100%");
+const victims = await Promise.all(["bob", "carol", "dave", "erin", "frank", "grace"].map((user) => signUp(user)));
+const [bob, carol, dave, erin, frank, grace] = victims;
+const pioneer = await signUp(await nameWith("pioneer", "bucket(name) = 0"));
+const busy = await signUp(await nameWith("busy", "bucket(name) = 0"));
+await link(busy);
+crowd.push(busy.aci.user);
+const talking = talk();
+
+const move = (percent, expectedCode) => moves.during(() => run(`./backend move ${percent}`, expectedCode));
+const repeatLastRefill = (app) => app.request("PUT", "/v2/keys", app.refills.at(-1));
 
 async function expectRollout(percent) {
   assert.equal(await countRows(`users WHERE in_oncekey <> (bucket(user_id) < ${percent})`), 0);
@@ -280,165 +264,275 @@ async function expectRollout(percent) {
   return `${await countRows("users WHERE in_oncekey")} of ${await countRows("users")} users are in Oncekey`;
 }
 
+// Each victim begins with 100 prekeys of each kind in the table.
 async function moveAllWithKills() {
   // The move is killed before and after Oncekey gets step 1, within step 2, and before and after
   // Oncekey gets step 3.
+  const tablet = await link(alice, 3);
+  const lateTablet = await killAtPublish(tablet);
+  await unlink(alice, tablet);
   const lateRegistration = await killAtPublish(bob);
-  await write(alice, bob);
+  await writeWithPrekeys("bob");
   await killAtPublish(carol).then((deliverNow) => deliverNow());
-  await write(alice, carol);
+  await writeWithPrekeys("carol");
+  await rotate(carol);
   await killAtRows("./backend move 100", "prekeys", dave);
-  await write(alice, dave);
+  await writeWithPrekeys("dave");
   const latePrekeys = await killAtPublish(erin, hasPrekeys);
-  await write(alice, erin);
+  await writeWithoutPrekeys("erin");
   await killAtPublish(frank, hasPrekeys).then((deliverNow) => deliverNow());
-  await write(alice, frank);
+  await writeWithPrekeys("frank");
 
-  // Bob's late registration asks to replace his pools, and must spare the keys that came after it.
+  // Bob's late registration asks to empty his pools, and must spare the keys that came after it.
+  await lateTablet(409);
   await lateRegistration();
   await latePrekeys();
-  const left = await Promise.all(victims.map(drain));
-  assert.deepEqual(left, [POOL - 1, POOL - 1, POOL - 1, POOL, POOL - 1]);
+  await writeWithPrekeys("erin");
+  await write(alice.aci.user);
 
   // The leader dies during a publish. The reply is lost too, so the move retries.
   const held = holdPublish(grace, hasPrekeys);
-  const moving = run("./backend move 100");
+  const moving = move(100);
   const deliverNow = await held;
-  await duringOutage(async () => {
-    await ask("kill the leader of", grace.user);
+  await outages.during(async () => {
+    await ask("kill the leader of", "grace");
     await deliverNow();
     await moving;
     await ask("start all nodes");
   });
-  staleFetchOf = grace.user;
-  assert.equal(await drain(grace), POOL);
+  staleFetchOf = "grace";
+  await writeWithPrekeys("grace");
 
-  // Apps repeat uploads whose prekeys the table has handed out.
-  for (const app of [...victims, grace]) {
-    await app.request("PUT", "/keys", app.uploads.at(-1));
-    assert.equal(await drain(app), 0);
-    await app.refill();
+  // The apps repeat uploads, some of whose prekeys were handed out.
+  for (const app of victims) {
+    await repeatLastRefill(app);
+    await expectCount(app, 99);
+    await writeWithPrekeys(app.aci.user);
+    assert(await app.checkKeys());
   }
   return expectRollout(100);
 }
 
 await step("one percent moves", async () => {
-  await write(alice, full);
-  await run("./backend move 1");
-  assert.deepEqual(await full.request("GET", "/keys"), { count: 99, pqCount: 99 });
-  await write(alice, full);
-  assert(await oncekeyHas(full));
+  await writeWithPrekeys(pioneer.aci.user);
+  await move(1);
+  await expectCount(pioneer, 99);
+  await writeWithPrekeys(pioneer.aci.user);
+  assert(await oncekeyHas(pioneer));
   assert(!(await oncekeyHas(bob)));
   return expectRollout(1);
 });
 
-await step("all move, with five kills of the backend and one of a leader", moveAllWithKills);
+await step("all move, with six kills of the backend and one of a leader", () => moves.during(moveAllWithKills));
 
 await step("Oncekey is down, and all move back, with a kill", async () => {
-  const tablet = await install(alice.user, { device: 2 });
-  for (const app of victims) await write(alice, app);
-  await duringOutage(async () => {
+  const tablet = await link(alice);
+  await bob.sync({ force: true });
+  await writeWithPrekeys("bob");
+
+  await outages.during(async () => {
     await ask("kill all nodes");
-    const [newcomer] = await Promise.all([install("newcomer"), unlink(tablet), bob.rotate()]);
-    await Promise.all([write(alice, newcomer), write(bob, alice), assert.rejects(bob.refill(), /503/)]);
+    const fails = (request) => assert.rejects(request, { status: 503 });
+    await Promise.all([writeWithoutPrekeys("bob"), fails(bob.sync()), fails(alice.unlink(tablet.device))]);
 
     await killAtRows("./backend move 0", "users", dave);
     assert((await countRows("users WHERE in_oncekey")) > 0);
-    await run("./backend move 0");
-    await expectRefill(newcomer);
+    await move(0);
+    await unlink(alice, tablet);
+    assert(await bob.checkKeys());
 
     // A move that cannot reach Oncekey costs no prekey.
-    await newcomer.refill();
-    assert.match(await run("./backend move 100", 1), /stopped after 0 users/);
-    await run("./backend move 0");
-    assert.equal(await drain(newcomer), POOL);
+    await alice.sync();
+    assert.match(await move(100, 1), /stopped after 0 users/);
+    await move(0);
+    await expectCount(alice, 100);
     await ask("start all nodes");
   });
+  assert(await oncekeyHas(tablet), "the next move must find a device to remove");
 
-  assert(await oncekeyHas(tablet));
-  await run("./backend repeat-removals");
-  assert(!(await oncekeyHas(tablet)));
-
-  // Apps repeat uploads whose prekeys Oncekey has handed out. Later they delete the keys that still
-  // wait there.
-  for (const app of [...victims, grace]) {
-    await app.request("PUT", "/keys", app.uploads.at(-1));
-    assert.equal(await drain(app), 0);
-    app.stores.preKeys.clear();
-    app.stores.kyberPreKeys.clear();
-    app.stores.signedPreKeys.clear();
-    await app.rotate();
-    await app.refill();
+  // The apps repeat uploads that went to Oncekey. Later they delete the keys that still wait there.
+  for (const app of victims) {
+    await repeatLastRefill(app);
+    await writeWithoutPrekeys(app.aci.user);
+    for (const keys of ["preKeys", "kyberPreKeys", "signedPreKeys", "lastResorts"]) app.aci[keys].clear();
+    await rotate(app);
   }
   return expectRollout(0);
 });
 
-await step("all move again, with the same kills", moveAllWithKills);
+await step("all move again, with the same kills", () => moves.during(moveAllWithKills));
 
-await step("an upload arrives after a reinstall, and another after a removal", async () => {
-  async function installWithLateUpload(device) {
-    const held = holdPublish({ user: "heidi", device });
-    const installing = install("heidi", { device });
-    const deliverLate = await held;
-    await killAndRestartInstances();
-    return { app: await installing, deliverLate };
-  }
-
-  const phone = await installWithLateUpload(1);
-  const tablet = await installWithLateUpload(2);
-  const newPhone = await install("heidi");
-  await unlink(tablet.app);
-  for (const { app, deliverLate } of [phone, tablet]) {
-    await deliverLate(409);
-    await assert.rejects(app.request("PUT", "/keys", app.uploads[0]), /400/);
-  }
-  assert.equal(await oncekeyHas(tablet.app), false);
-  assert((await drain(newPhone)) > 0);
-  await expectRefill(newPhone);
+await step("Signal's endpoints work for an account that has moved with one of its identities", async () => {
+  await move(50);
+  const aci = await nameWith("moved", "bucket(name) < 50");
+  const pni = await nameWith("pni:", "bucket(name) >= 50 AND bucket(name || ' changed') >= 50");
+  await runEndpoints(aci, pni);
+  return expectRollout(50);
 });
 
-await step("Oncekey is restored from a backup", async () => {
-  const tablet = await install(bob.user, { device: 2 });
-  await ask("back up");
-  await unlink(tablet);
-  assert(!(await oncekeyHas(tablet)));
-  const apps = [bob, await install(carol.user), await install("ivan")];
-  for (const app of apps) await write(alice, app);
+await step("a move back overtakes a move, and a user with a damaged key stays behind", async () => {
+  const user = await nameWith("damaged", "bucket(name) >= 50");
+  const app = await signUp(user);
+  await moves.during(async () => {
+    const held = holdPublish(app);
+    const overtaken = move(100);
+    const deliverNow = await held;
+    await move(50);
+    await deliverNow();
+    await overtaken;
+  });
+  await expectRollout(50);
 
-  await duringOutage(() => ask("restore"));
-  for (const app of apps) {
-    await app.request("PUT", "/keys", app.uploads.at(-1));
-    assert.equal(await drain(app), 0);
-    await expectRefill(app);
-  }
-  assert(await oncekeyHas(tablet));
-  await run("./backend repeat-removals");
-  assert(!(await oncekeyHas(tablet)));
-});
-
-await step("a user with a damaged key stays behind, and a move back overtakes a move", async () => {
-  await run("./backend move 0");
-  await dave.refill();
-  const held = holdPublish(dave);
-  const overtaken = run("./backend move 100");
-  const deliverNow = await held;
-  await run("./backend move 0");
-  await deliverNow();
-  await overtaken;
-  await expectRollout(0);
-
-  await sql(`UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = 'dave'`);
-  assert.match(await run("./backend move 100", 1), /"dave": the user stays .* invalid_signature \/signed_prekey/);
+  await sql(`UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = '${user}'`);
+  assert.match(await move(100, 1), /"damaged\d+": the user stays .* invalid_signature \/signed_prekey/);
   assert.equal(await countRows("users WHERE NOT in_oncekey"), 1);
-  await dave.rotate();
-  await run("./backend move 100");
-  assert.equal(await drain(dave), POOL);
+  assert.match(await run("./backend finish", 1), /not all users have moved/);
+  await rotate(app);
+  await move(100);
+  await expectCount(app, 100);
   return expectRollout(100);
 });
 
+await step("the migration ends, and PostgreSQL stops", async () => {
+  await run("./backend finish");
+  assert.match(await run("./backend move 0", 1), /no_way_back_after_finish/);
+  for (const command of ["rm migration*", "go mod tidy", "go build"]) await run(command);
+
+  // During the deployment, an old instance serves a device that only a new one has seen.
+  await restartInstance(0);
+  const app = await signUp("judy", { backends: [apps.backends[0]] });
+  app.backends = [apps.backends[1]];
+  await rotate(app);
+  await writeWithPrekeys("judy");
+  await app.deleteAccount();
+  apps.forget("judy");
+  await apps.expectUnknown("judy");
+  await restartInstance(1);
+
+  await run("psql -c 'DROP TABLE prekeys, devices, seen_prekeys, removals, rollout, users; DROP FUNCTION bucket'");
+  assert.equal(await countRows("pg_tables WHERE schemaname = 'public'"), 0);
+  await ask("stop PostgreSQL");
+  await assert.rejects(sql("SELECT"));
+  await restartInstances();
+
+  const users = [...apps.installed].flatMap(({ aci, pni }) => [aci.user, pni.user]);
+  for (const user of new Set(users)) await write(user);
+});
+
+// The end state.
+
+const crowdAtStop = crowd.length;
+
+await step("each row of the table of Signal's endpoints", async () => {
+  const table = page("signal").split("## The endpoints")[1].split("\n## ")[0];
+  const names = [...table.matchAll(/^\| \*\*(.+?)\*\*/gm)].map(([, name]) => name);
+  const rows = await runEndpoints("mia", "pni:mia");
+  assert.deepEqual(rows.toSorted(), names.toSorted());
+  return `${rows.length} rows`;
+});
+
+await step("with the default limits, each of 110 senders to an app gets one-time prekeys", async () => {
+  async function writeMany(app, afterEach) {
+    for (let senders = 0; senders < 110; senders++) {
+      await writeWithPrekeys(app.aci.user);
+      await afterEach();
+    }
+    assert.equal(app.refills.length, 2);
+  }
+
+  // An app counts after each first message (MessageDecryptor.kt of Signal-Android). It refills below
+  // 10, or below 35 as RefreshPreKeysOperation.swift of an earlier Signal-iOS did.
+  const current = await signUp("android");
+  const earlier = await signUp("ios", { refillBelow: 35 });
+
+  // This app counts only when the backend wakes it.
+  const asleep = await signUp("asleep");
+  let isWoken = false;
+  printed.on("wake asleep 1", () => (isWoken = true));
+  async function syncIfWoken() {
+    if (!isWoken) return;
+    await asleep.sync();
+    isWoken = false;
+  }
+
+  await Promise.all([
+    writeMany(current, () => current.sync()),
+    writeMany(earlier, () => earlier.sync()),
+    writeMany(asleep, syncIfWoken),
+  ]);
+});
+
+await step("a restored phone lacks only one-time prekeys, which the key check does not cover", async () => {
+  const restore = backUp(erin);
+  await erin.request("PUT", "/v2/keys", { preKeys: erin.aci.newPreKeys() });
+  restore();
+  await assert.rejects(write("erin"), /pre.?key/i);
+  assert(await erin.checkKeys());
+  await erin.repair();
+  await writeWithPrekeys("erin");
+});
+
+await step("a restored phone gives a one-time prekey the id of its last-resort prekey", async () => {
+  const restore = backUp(frank);
+  await rotate(frank);
+  restore();
+  const refill = () => frank.request("PUT", "/v2/keys", { pqPreKeys: frank.aci.newPqPreKeys() });
+  await assert.rejects(refill(), { status: 503 });
+  await refill();
+});
+
+await step("a registration arrives after the next one, and another after a removal", async () => {
+  async function registerWithLateRequest(app) {
+    const held = holdPublish(app);
+    const registering = apps.register(app);
+    const deliverLate = await held;
+    await restartInstances();
+    await registering;
+    return deliverLate;
+  }
+
+  const latePhone = await registerWithLateRequest(apps.newApp("heidi"));
+  const phone = await signUp("heidi");
+  const tablet = apps.withIdentityOf(phone, { device: 2 });
+  const lateTablet = await registerWithLateRequest(tablet);
+  await unlink(phone, tablet);
+  await latePhone(409);
+  await lateTablet(409);
+  await writeWithPrekeys("heidi");
+});
+
+await until("somebody to sign up without PostgreSQL", () => crowd.length > crowdAtStop);
 isTalking = false;
 await talking;
+
+await step("Oncekey has no quorum", async () => {
+  await ask("kill all nodes but one");
+  await Promise.all([writeWithoutPrekeys("android"), assert.rejects(bob.sync(), { status: 503 })]);
+  await ask("start all nodes");
+});
+
+await step("Oncekey is restored from a backup", async () => {
+  const tablet = await link(bob);
+  await ask("back up");
+  await unlink(bob, tablet);
+  await rotate(carol);
+  const ivan = await signUp("ivan");
+  for (const user of ["bob", "carol", "ivan"]) await write(user);
+
+  await ask("restore");
+  assert(await oncekeyHas(tablet));
+  await unlink(bob, tablet);
+  await writeWithoutPrekeys("bob");
+  await bob.sync();
+  assert.equal(await carol.checkKeys(), false);
+  await carol.repair();
+  await assert.rejects(ivan.sync(), { status: 404 });
+  await ivan.register();
+  for (const user of ["bob", "carol", "ivan"]) await writeWithPrekeys(user);
+});
+
 assert.deepEqual([...commandsNotRun], [], "the test must run every command of the guide");
+const { decrypted, handedOut } = apps.totals;
 console.log(`All ${decrypted} first messages were decrypted. None of ${handedOut.size} one-time prekeys came twice.`);
 await Promise.all(instances.map(kill));
 process.exit();

@@ -8,7 +8,7 @@ import { signLeafNodeKeyPackage } from "ts-mls/leafNode.js";
 import { claim, connect, createGroup, generate, join, newStores, suite } from "./guide.mjs";
 import { ask, byHand, encode, nodes, step, tokenOf, until } from "./support.mjs";
 
-const POOL = 30;
+const POOL = 24;
 const MARK = { extensionType: 10, extensionData: new Uint8Array() };
 const suite3 = await mls.getCiphersuiteImpl(
   mls.getCiphersuiteFromName("MLS_128_DHKEMX25519_CHACHA20POLY1305_SHA256_Ed25519"),
@@ -20,12 +20,12 @@ const isLastResort = ({ extensions }) => extensions.length > 0;
 const leaderFirst = [...new Set([await ask("leader of", "bob"), ...nodes()])];
 async function newUser(user, options) {
   const [stores, token] = [await newStores(user), await tokenOf(user)];
-  const device = connect(stores, leaderFirst, () => token, { poolSize: 2, ...options?.(stores) });
+  const device = connect(stores, leaderFirst, () => token, { poolSize: POOL, ...options?.(stores) });
   await device.register();
   return Object.assign(stores, { device, hand: byHand(token, user) });
 }
 const alice = await newUser("alice");
-const bob = await newUser("bob", () => ({ poolSize: POOL }));
+const bob = await newUser("bob");
 const carol = await newUser("carol", ({ signatureKeys }) => ({
   authentication: "signature",
   sign: (message) => suite.signature.sign(signatureKeys.signKey, message),
@@ -75,11 +75,11 @@ await step("claims while the leader is killed, and a group of three", async () =
   const before = await fetchFromCarol();
   let isKilled = false;
   const killed = ask("kill", await ask("leader of", "bob")).then(() => (isKilled = true));
-  while (!isKilled && issued.size < POOL - 5) await claimFromBob();
+  while (!isKilled && issued.size < POOL / 2) await claimFromBob();
   await killed;
   await talk([await claimFromBob()], [bob]);
   assert.equal(await count(bob), POOL - issued.size);
-  await carol.device.maintain();
+  await carol.device.rotate();
   assert.deepEqual(await fetchFromCarol(), before);
   await talk([first, mls.decodeMlsMessage(before[0].keyPackage, 0)[0].keyPackage], [bob, carol]);
 });
@@ -88,12 +88,13 @@ await step("the last resort makes two groups, and is rotated once", async () => 
   let keyPackage;
   do keyPackage = await claimFromBob();
   while (!isLastResort(keyPackage));
-  assert.deepEqual([await count(bob), issued.size], [0, POOL]);
+  // Rationing keeps the last KeyPackages.
+  assert.deepEqual([await count(bob), issued.size], [5, POOL - 5]);
   assert.deepEqual(await claimFromBob(), keyPackage);
   assert((await alice.device.fetchBundles("bob"))[0].lastResort);
   const stored = bob.keyPackages.size;
   for (const _ of [1, 2]) await talk([keyPackage], [bob]);
-  assert.equal(bob.keyPackages.size, stored + POOL + 1);
+  assert.equal(bob.keyPackages.size, stored + issued.size + 1);
   assert.equal(await count(bob), POOL);
   await talk([await claimFromBob()], [bob]);
 });
@@ -120,7 +121,7 @@ await step("a device with two cipher suites", async () => {
   }));
   const fetched = await alice.device.fetchBundlesOfMany(["dave", "bob"], { suite: 3 });
   assert.deepEqual(fetched.get("bob"), []);
-  assert.deepEqual([await count(dave), (await dave.hand.pool("mls-3")).count], [2, 1]);
+  assert.deepEqual([await count(dave), (await dave.hand.pool("mls-3")).count], [POOL, POOL - 1]);
   const [own, daves] = [await inSuite(alice, suite3), made.get(encode(fetched.get("dave")[0].keyPackage))];
   const state = await mls.createGroup(Buffer.from("group"), own.publicPackage, own.privatePackage, [], suite3);
   const extraProposals = [{ proposalType: "add", add: { keyPackage: daves.publicPackage } }];

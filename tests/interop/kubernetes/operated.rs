@@ -40,7 +40,7 @@ const GAP_MAX_MS: u64 = 20_000;
 /// The limits are off, because the load is a few callers that fetch one user. Repairs begin within
 /// seconds.
 const VALUES: &str = "
-    --set=config.policy.per_caller_capacity=0,config.policy.per_target_capacity=0
+    --set=config.policy.per_caller_capacity=0
     --set=config.cluster.repair_after_ms=4000
     --set=tlog.name=keys.example.org,config.tlog.publish_interval_ms=100,witness.regions={us,eu,asia}
     --set=backup.bucket=,backup.envSecret=,backup.existingClaim=backups";

@@ -12,7 +12,6 @@ use super::{
     participant::Participant,
     projects::{Language, PROGRAM_LIMIT},
 };
-use crate::support::small;
 
 const OPEN: &[&str] = &["open", "sécret"];
 
@@ -25,9 +24,8 @@ struct Conversation {
 }
 
 pub(super) async fn run(languages: &[Language]) -> Result<()> {
-    let nodes = small().shards(1).authenticated().set("http.allowed_origins", vec!["*"]);
-    let nodes = nodes.regions(Regions::continents()?);
-    let mut cluster = nodes.set("http.address_units_per_s", 0).start().await?;
+    let nodes = oncekey_harness::builder().shards(1).regions(Regions::continents()?);
+    let mut cluster = nodes.authenticated().set("http.allowed_origins", vec!["*"]).start().await?;
     let mut chat = Conversation::start(&cluster, languages).await?;
 
     // The clients fetch the bundles for their first texts while the other nodes elect a leader.

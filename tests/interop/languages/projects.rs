@@ -7,7 +7,7 @@ use oncekey_admin::issuer::Claims;
 use oncekey_harness::Cluster;
 use tokio::{process::Command, time::timeout};
 
-use crate::support::{file, small};
+use crate::support::file;
 
 /// Time for a program, or for one of its commands. It includes the start of a JVM or a browser
 /// beside other tests.
@@ -72,8 +72,8 @@ pub(super) async fn run_readme(language: Language) -> Result<()> {
 /// Runs a `program` that tries what is particular to its language, against a node with TLS, tokens
 /// and a transparency log.
 pub(super) async fn run_checks(language: Language, program: &str) -> Result<()> {
-    let nodes = small().nodes(1).shards(1).tls().authenticated().witnessed(None);
-    let cluster = nodes.set("http.address_units_per_s", 0).start().await?;
+    let nodes = oncekey_harness::builder().nodes(1).shards(1);
+    let cluster = nodes.tls().authenticated().witnessed(None).start().await?;
     let authority = cluster.certs().context("the cluster has no certificates")?.file("ca.pem");
     let policy = cluster.tlog_policy_file().context("the cluster has no witness")?;
     let mut checks = language.command(program)?;

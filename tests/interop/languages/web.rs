@@ -12,14 +12,15 @@ use tokio::{
 };
 
 use super::projects::{Language::Node, PROGRAM_LIMIT, run_checks, run_readme};
-use crate::support::{browser::Browser, file, small};
+use crate::support::{browser::Browser, file};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
     run_readme(Node).await?;
     run_checks(Node, "tls").await?;
-    let cluster = small().nodes(1).shards(1).set("http.allowed_origins", vec!["*"]).start().await?;
+    let nodes = oncekey_harness::builder().nodes(1).shards(1);
+    let cluster = nodes.set("http.allowed_origins", vec!["*"]).start().await?;
     let folder = tempfile::tempdir()?;
     let mut checks = Node.command("checks")?;
     checks.arg(folder.path()).args(cluster.endpoints());
@@ -33,7 +34,8 @@ async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() -> Result<()> {
-    let mut cluster = small().set("http.allowed_origins", vec!["*"]).start().await?;
+    let nodes = oncekey_harness::builder().set("http.allowed_origins", vec!["*"]);
+    let mut cluster = nodes.start().await?;
     let mut server = Node.command("example/server")?;
     server.arg("0").env("ONCEKEY_ENDPOINTS", cluster.endpoints().join(","));
     let mut server = server.stdout(Stdio::piped()).spawn()?;

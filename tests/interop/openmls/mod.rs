@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use oncekey_types::NodeId;
 use tokio::{process::Command, time::timeout};
 
-use crate::support::{LIMIT, file, provider::Provider, small};
+use crate::support::{LIMIT, file, provider::Provider};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs OpenMLS, Node.js and oidc-provider"]
@@ -17,7 +17,7 @@ async fn openmls_makes_groups_of_one_time_and_last_resort_key_packages() -> Resu
     ensure!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
 
     let mut provider = Provider::start().await?;
-    let cluster = provider.trusted_by(small().nodes(1)).start().await?;
+    let cluster = provider.trusted_by(oncekey_harness::builder().nodes(1)).start().await?;
     let mut program = Command::new(file("target/openmls/debug/oncekey-openmls"));
     program.arg(cluster.endpoint(NodeId(1))).kill_on_drop(true);
     for user in ["alice", "bob", "carol"] {

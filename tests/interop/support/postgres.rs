@@ -52,7 +52,7 @@ impl Postgres {
         [("PGHOST", host), ("PGUSER", "postgres".into()), ("PGDATABASE", "postgres".into())]
     }
 
-    pub(crate) async fn stop(mut self) -> Result<()> {
+    pub(crate) async fn stop(&mut self) -> Result<()> {
         self.server.signal(Signal::INT)?;
         self.server.wait(LIMIT).await.map(drop)
     }

@@ -67,11 +67,7 @@ impl Sockets {
 }
 
 impl Network for Sockets {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        _: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             self.network.state().listen(self.host, address.port())?;
             Ok(Box::new(SimListener { sockets: self.clone(), address }) as Box<dyn Listener>)

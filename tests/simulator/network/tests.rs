@@ -38,7 +38,7 @@ type Ends = (Box<dyn Stream>, Box<dyn Stream>);
 
 /// None if there is no answer.
 async fn connect(network: &SimNetwork, from: Host, to: Host) -> Option<Ends> {
-    let listener = network.of(to).bind(([0; 4], 1).into(), None).await.unwrap();
+    let listener = network.of(to).bind(([0; 4], 1).into()).await.unwrap();
     let dialled = timeout(LONG, network.of(from).connect(&format!("{to}:1"))).await.ok()?;
     Some((dialled.unwrap(), listener.accept().await.unwrap().0))
 }

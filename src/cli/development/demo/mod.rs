@@ -64,7 +64,6 @@ async fn play(arguments: &Arguments, screen: &Screen) -> Result<()> {
         .engine(arguments.engine)
         .authenticated()
         // Turn off the rate limits, because the demo's load empties the pools on purpose.
-        .set("policy.per_target_capacity", 0)
         .set("policy.per_caller_capacity", 0)
         .set("http.caller_units_per_s", 0)
         .prepare()?;

@@ -25,7 +25,7 @@ use crate::{
 
 fn signed_prekey(signed: &SignedPreKey) -> Result<(), Refusal> {
     key(&signed.key)?;
-    key(&signed.signature)?;
+    optional_signature(&signed.signature)?;
     signed.kem.iter().flat_map(|kem| [&kem.key, &kem.signature]).try_for_each(key)
 }
 
@@ -53,14 +53,17 @@ pub(super) fn publish(command: &PublishKeys) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks the lengths of a one-time prekey and its signature. The signature may be empty, because
-/// not every kind of key is signed.
 fn one_time_prekey(kind: PreKeyKind, one_time: &OneTimePreKey) -> Result<(), Refusal> {
     match kind {
         PreKeyKind::KeyPackage(_) => within(&one_time.key, KEY_PACKAGE_MAX_BYTES)?,
         PreKeyKind::X25519 | PreKeyKind::MlKem1024 => key(&one_time.key)?,
     }
-    if one_time.signature.0.is_empty() { Ok(()) } else { key(&one_time.signature) }
+    optional_signature(&one_time.signature)
+}
+
+/// A signature may be empty, because not every kind of key is signed.
+fn optional_signature(signature: &ByteString) -> Result<(), Refusal> {
+    if signature.0.is_empty() { Ok(()) } else { key(signature) }
 }
 
 /// Refuses keys of the kind `new` if the device would then have too many pools.

@@ -58,7 +58,7 @@ impl<'a, S: StateRead> Machine<'a, S> {
                 index: LogIndex(0),
             },
             retried: HashMap::new(),
-            observations: Vec::new(),
+            signed_prekey_ages: Vec::new(),
         })
     }
 }

@@ -20,20 +20,20 @@
 
 use std::collections::BTreeSet;
 
-use oncekey_types::{DeviceId, PreKeyKind, TimestampMs, limits::POOL_MAX};
+use oncekey_types::{DeviceId, PreKeyKind, limits::POOL_MAX};
 
 use super::{
-    CommandError, Machine, Observation, check, idempotency::IdempotencyTags, pool::count_expired,
+    CommandError, Machine, check, idempotency::IdempotencyTags, limit::Meter, pool::count_expired,
 };
 use crate::{
     ApplyFault,
-    command::Fetch,
+    command::{Caller, Fetch},
     digest::IdempotencyTag,
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
     record::{
         account::{Account, AccountRecordKey, DeviceEntry},
         idempotency::Taken,
-        pool::Cursor,
+        pool::Rationing,
     },
     retry::Issued,
     state::StateRead,
@@ -153,16 +153,10 @@ impl<S: StateRead> Machine<'_, S> {
         cleanup: &Cleanup,
         tag: IdempotencyTag,
     ) -> Result<Outcome, CommandError> {
-        let mut issued = self.take_keys(command, &mut account, cleanup);
-
-        // Only a fetch that takes a key counts against the rate limits. If such a fetch is over a
-        // limit, `charge_for` returns `None`. We then put the keys back by reloading the account,
-        // and answer without them.
-        let takes_keys = issued.iter().any(Issued::has_key);
-        let charge = if takes_keys { self.charge_for(command, &account)? } else { None };
-        if takes_keys && charge.is_none() {
-            account = self.records.read(&AccountRecordKey(&command.user))?.unwrap_or_default();
-            issued.iter_mut().for_each(Issued::withhold_keys);
+        let mut meter = self.meter(command, &account)?;
+        let mut issued = Vec::with_capacity(account.devices.len());
+        for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
+            issued.push(self.take_keys(command, entry, cleanup, &mut meter));
         }
 
         if command.require_one_time_prekey {
@@ -173,59 +167,58 @@ impl<S: StateRead> Machine<'_, S> {
         // token buckets. We also link the fetch to the user's previous one, so that a split or an
         // erasure can find all fetches of this user without a scan.
         let mut previous = None;
-        if let Some(charge) = charge {
+        if issued.iter().any(Issued::has_key) {
             previous = account.last_fetch.replace(self.meta.idempotency_queue.tail);
-            self.pay(&command.user, &mut account, &charge)?;
+            self.pay(&command.user, &mut account, meter);
             self.records.write(&AccountRecordKey(&command.user), &account);
-        }
-
-        // Report how many keys are left, for the metrics.
-        for Issued { device, one_time_prekeys, .. } in &issued {
-            for &(kind, _) in one_time_prekeys {
-                let pool = account.entry(*device).and_then(|entry| entry.pool(kind));
-                let left = pool.map_or(0, Cursor::count);
-                self.observations.push(Observation::Pool { kind, left });
-            }
         }
 
         // Remember the result for retries, even if it has no key, and respond.
         let taken = Taken { params: command.params(), issued, previous };
-        let fetched = self.record_answer(&command.user, tag, taken, account.list)?;
+        let fetched = self.record_answer(&command.user, tag, taken, &account)?;
         Ok(Outcome::Fetched(fetched))
     }
 
-    /// Takes the oldest key from every requested pool that can give one, and returns the results
-    /// for each device. Changes only the cursors in `account`, and writes nothing.
-    fn take_keys(&self, command: &Fetch, account: &mut Account, cleanup: &Cleanup) -> Vec<Issued> {
-        let mut issued = Vec::with_capacity(account.devices.len());
-        for entry in account.devices.iter_mut().filter(|entry| self.is_wanted(command, entry)) {
-            // If the device cannot give a key of every required kind, the sender will reject its
-            // bundle. Any other key in that bundle would be wasted, so we take none.
-            let mut required = command.kinds.iter().filter(|kind| command.requires(**kind));
-            let lacks_required_key =
-                required.any(|kind| self.check_pool(command, entry, *kind, cleanup).is_err());
+    /// Takes the oldest key from each requested pool of one device that can give one. It changes
+    /// only the cursors in `entry` and the `meter`, and writes nothing.
+    fn take_keys(
+        &self,
+        command: &Fetch,
+        entry: &mut DeviceEntry,
+        cleanup: &Cleanup,
+        meter: &mut Meter,
+    ) -> Issued {
+        let check = |&kind| (kind, self.check_pool(command, entry, kind, cleanup));
+        let pools: Vec<_> = command.kinds.iter().map(check).collect();
 
-            let take_key = |&kind: &PreKeyKind| match self.check_pool(command, entry, kind, cleanup)
-            {
-                Err(reason) => (kind, reason),
-                Ok(_) if lacks_required_key => (kind, OneTimePreKeyResult::Withheld),
-                Ok(full_at) => {
-                    let pool = entry.pool_mut(kind);
-                    pool.full_at = full_at;
+        // If the device cannot give a key of every required kind, the sender will reject its
+        // bundle. Any other key in that bundle would be wasted, so we take none.
+        let lacks_required_key =
+            pools.iter().any(|(kind, checked)| command.requires(*kind) && checked.is_err());
+        let has_key = pools.iter().any(|(_, checked)| checked.is_ok());
+        let is_rationed = pools.iter().any(|(_, rationing)| matches!(rationing, Ok(Some(_))));
 
-                    // This is where a key is used up: the head moves past it.
-                    let position = pool.head;
-                    pool.head += 1;
-                    (kind, OneTimePreKeyResult::Issued(position))
-                }
-            };
-            let one_time_prekeys = command.kinds.iter().map(take_key).collect();
+        // Only a fetch that takes a key of this device counts against the caller's limit for it.
+        // Anonymous callers have a limit only where the device has asked for rationing.
+        let is_free = matches!(command.caller, Caller::Anonymous(_)) && !is_rationed;
+        let is_granted = has_key && !lacks_required_key && (is_free || meter.charge(entry.device));
 
-            let DeviceEntry { device, registration, .. } = *entry;
-            issued.push(Issued { device, registration, one_time_prekeys });
-        }
+        let take_key = |(kind, checked)| match checked {
+            Err(reason) => (kind, reason),
+            Ok(_) if !is_granted => (kind, OneTimePreKeyResult::Withheld),
+            Ok(rationing) => {
+                let pool = entry.pool_mut(kind);
+                pool.rationing = rationing;
 
-        issued
+                // This is where a key is used up: the head moves past it.
+                let position = pool.head;
+                pool.head += 1;
+                (kind, OneTimePreKeyResult::Issued(position))
+            }
+        };
+        let one_time_prekeys = pools.into_iter().map(take_key).collect();
+
+        Issued { device: entry.device, registration: entry.registration, one_time_prekeys }
     }
 
     /// Whether the response has a bundle for this device: it was requested, and has not expired.
@@ -234,15 +227,15 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Checks whether the device's pool of this `kind` can give the caller a key. If so, returns
-    /// the pool's token bucket after paying for the key, as the time at which it is full again.
-    /// Otherwise returns the reason, `Exhausted` or `Withheld`.
+    /// the pool's rationing after paying for the key. Otherwise returns the reason, `Exhausted` or
+    /// `Withheld`.
     fn check_pool(
         &self,
         command: &Fetch,
         entry: &DeviceEntry,
         kind: PreKeyKind,
         cleanup: &Cleanup,
-    ) -> Result<TimestampMs, OneTimePreKeyResult<u64>> {
+    ) -> Result<Option<Rationing>, OneTimePreKeyResult<u64>> {
         // A pool counts as empty if no sender could use its keys.
         let is_usable = entry.serves(kind, self.wall.to_seconds());
         let pool = entry.pool(kind).filter(|pool| is_usable && pool.count() > 0);
@@ -251,7 +244,10 @@ impl<S: StateRead> Machine<'_, S> {
         if cleanup.postponed.contains(&(entry.device, kind)) {
             return Err(OneTimePreKeyResult::Withheld);
         }
-        self.pool_full_at(pool, (&command.caller).into()).ok_or(OneTimePreKeyResult::Withheld)
+
+        let Some(rationing) = pool.rationing else { return Ok(None) };
+        let paid = self.ration(rationing, pool.count(), (&command.caller).into());
+        paid.map(Some).ok_or(OneTimePreKeyResult::Withheld)
     }
 }
 

@@ -14,11 +14,9 @@
 
 use std::collections::hash_map::Entry;
 
-use oncekey_types::{
-    LogIndex, Seq, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX,
-};
+use oncekey_types::{LogIndex, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX};
 
-use super::{BundleMode, CommandError, Machine, Observation, overlay::Overlay};
+use super::{BundleMode, CommandError, Machine, SignedPreKeyAge, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::{Caller, Fetch},
@@ -26,7 +24,7 @@ use crate::{
     outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
     record::{
         Kind,
-        account::AccountRecordKey,
+        account::{Account, AccountRecordKey, DeviceEntry},
         device::{Device, DeviceKey},
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
@@ -65,7 +63,9 @@ impl IdempotencyTags {
         let key = &command.idempotency_key;
         let tag = |user| match &command.caller {
             Caller::Identified(caller) => digest::idempotency(Some(caller), key, user),
-            Caller::Backend => digest::idempotency(None, key, user),
+            Caller::Backend(sender) => {
+                digest::idempotency(sender.as_ref().map(|sender| &sender.user), key, user)
+            }
             Caller::Anonymous(_) => digest::anonymous_idempotency(&command.user, key),
         };
         Self { alone: tag(None), one_of_many: tag(Some(&command.user)) }
@@ -161,7 +161,7 @@ impl<S: StateRead> Machine<'_, S> {
             true
         });
 
-        let bundles = self.bundles(user, &taken.issued)?;
+        let bundles = self.bundles(user, &account, &taken.issued)?;
         Ok(Fetched { index, repeated: true, device_list_seq: account.list, bundles })
     }
 
@@ -171,15 +171,20 @@ impl<S: StateRead> Machine<'_, S> {
         user: &UserId,
         tag: IdempotencyTag,
         taken: Taken,
-        device_list_seq: Option<Seq>,
+        account: &Account,
     ) -> Result<Fetched, ApplyFault> {
-        let bundles = self.bundles(user, &taken.issued)?;
+        let bundles = self.bundles(user, account, &taken.issued)?;
 
         let signed = bundles.iter().filter_map(|bundle| bundle.info.signed_prekey.as_ref());
-        self.observations.extend(signed.filter_map(|signed| observe(self.wall, signed)));
+        self.signed_prekey_ages.extend(signed.filter_map(|signed| age(self.wall, signed)));
 
         self.remember(tag, taken);
-        Ok(Fetched { index: self.record.index, repeated: false, device_list_seq, bundles })
+        Ok(Fetched {
+            index: self.record.index,
+            repeated: false,
+            device_list_seq: account.list,
+            bundles,
+        })
     }
 
     /// Records a fetch that has moved here with its user in a split. Its retry window starts again
@@ -224,17 +229,27 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Builds the bundles, unless no caller on this node waits for them.
-    fn bundles(&mut self, user: &UserId, issued: &[Issued]) -> Result<Vec<Bundle>, ApplyFault> {
+    fn bundles(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        issued: &[Issued],
+    ) -> Result<Vec<Bundle>, ApplyFault> {
         if self.bundle_mode == BundleMode::Skip {
             return Ok(Vec::new());
         }
 
-        issued.iter().map(|issued| self.bundle(user, issued)).collect()
+        issued.iter().map(|issued| self.bundle(user, account, issued)).collect()
     }
 
     /// Builds the bundle of one device from its current signed and last-resort prekeys, and from
     /// the one-time prekeys at the positions in `issued`.
-    fn bundle(&mut self, user: &UserId, issued: &Issued) -> Result<Bundle, ApplyFault> {
+    fn bundle(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        issued: &Issued,
+    ) -> Result<Bundle, ApplyFault> {
         let Issued { device, registration, ref one_time_prekeys } = *issued;
         let info = self.records.read_with(&DeviceKey(user, device), Device::info_of)?;
         let info = info.ok_or_else(|| missing(Kind::Device))?;
@@ -251,7 +266,8 @@ impl<S: StateRead> Machine<'_, S> {
         });
         let one_time_prekeys = one_time_prekeys.collect::<Result<_, ApplyFault>>()?;
 
-        Ok(Bundle { device, registration, info, one_time_prekeys })
+        let keys_left = account.entry(device).map(DeviceEntry::keys_left).unwrap_or_default();
+        Ok(Bundle { device, registration, info, one_time_prekeys, keys_left })
     }
 
     /// Ends a batch that had this number of `commands`: appends its record to the queue, and
@@ -363,9 +379,9 @@ fn read<S: StateRead>(
 }
 
 /// Returns the age of a signed prekey for the metrics, or `None` if the key has no dates.
-fn observe(now: TimestampMs, signed_prekey: &SignedPreKey) -> Option<Observation> {
+fn age(now: TimestampMs, signed_prekey: &SignedPreKey) -> Option<SignedPreKeyAge> {
     let now_s = now.0 / 1000;
-    Some(Observation::SignedPreKey {
+    Some(SignedPreKeyAge {
         age_s: now_s.saturating_sub(signed_prekey.created?.0),
         is_expired: signed_prekey.expires?.0 <= now_s,
     })

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use oncekey_tlog::Listed;
-use oncekey_types::{PreKeyKind, UnixSeconds, UserId};
+use oncekey_types::{PreKeyKind, UserId};
 
 use super::{IdempotencyIndex, Machine, limit::CallerClass};
 use crate::{
     ApplyFault,
-    command::{DeviceInfo, DeviceList, ListVersion},
+    command::{DeviceList, ListVersion},
     inspection::{
         Inspect, InspectedAccount, InspectedDevice, InspectedPool, InspectedSignedPreKey,
         Inspection,
@@ -54,8 +54,7 @@ impl<S: StateRead> Machine<'_, S> {
             listed_devices: listed_devices.map(|listed| listed.device).collect(),
             account_key_reset: account.account_key_reset,
             access_key_time: account.access_key.map(|key| key.time),
-            all_callers: self.target_allowance(account),
-            anonymous_callers: self.anonymous_allowance(account),
+            anonymous_callers: self.anonymous_allowance(user, account)?,
             sender,
             device_lists: self.list_allowance(account),
         })
@@ -83,7 +82,7 @@ impl<S: StateRead> Machine<'_, S> {
             signed_prekey: signed_prekey.map(|signed| InspectedSignedPreKey {
                 accepted: record.signed_prekey_accepted,
                 expires: signed.expires,
-                has_kem_prekey: signed.kem.is_some(),
+                has_kem_prekey: record.info.last_resort(PreKeyKind::MlKem1024).is_some(),
             }),
             pools: pools.collect::<Result<_, _>>()?,
         })
@@ -111,22 +110,23 @@ impl<S: StateRead> Machine<'_, S> {
             filled: record.history(kind).map_or(0, |history| history.filled),
             available: available(CallerClass::Identified),
             available_anonymously: available(CallerClass::Anonymous),
-            last_resort_expires: last_resort_expires(&record.info, kind),
+            last_resort_expires: record.info.last_resort(kind).map(|prekey| prekey.expires),
         })
     }
 
-    /// Counts how many keys the rate limit of `pool` lets this class of callers take in a burst, by
-    /// simulating their fetches.
-    fn available(&self, mut pool: Cursor, caller: CallerClass) -> u32 {
-        let mut taken = 0;
-        while pool.count() > 0
-            && let Some(full_at) = self.pool_full_at(&pool, caller)
+    /// Counts how many keys `pool` lets this class of callers take in a burst, by simulating their
+    /// fetches.
+    fn available(&self, pool: Cursor, caller: CallerClass) -> u32 {
+        let Some(mut rationing) = pool.rationing else { return pool.count() };
+
+        let mut left = pool.count();
+        while left > 0
+            && let Some(paid) = self.ration(rationing, left, caller)
         {
-            pool.full_at = full_at;
-            pool.head += 1;
-            taken += 1;
+            rationing = paid;
+            left -= 1;
         }
-        taken
+        pool.count() - left
     }
 
     /// Counts the expired keys, which can be anywhere in the pool.
@@ -144,16 +144,4 @@ impl<S: StateRead> Machine<'_, S> {
         keys.retain(|key| key.has_expired(self.wall.to_seconds()));
         Ok(u32::try_from(keys.len()).unwrap_or(u32::MAX))
     }
-}
-
-/// Returns when the device's last-resort prekey of this `kind` expires, if it has one. A KEM prekey
-/// that came with the signed prekey expires together with it.
-fn last_resort_expires(info: &DeviceInfo, kind: PreKeyKind) -> Option<UnixSeconds> {
-    let uploaded = info.last_resort.iter().find(|prekey| prekey.kind == kind);
-
-    let with_kem_prekey = info.signed_prekey.as_ref().filter(|signed| signed.kem.is_some());
-    let of_signed_prekey = with_kem_prekey.filter(|_| kind.has_last_resort_in_signed_prekey());
-    let expires = of_signed_prekey.map(|signed| signed.expires.unwrap_or(UnixSeconds(u64::MAX)));
-
-    uploaded.map(|prekey| prekey.expires).max(expires)
 }

@@ -5,29 +5,37 @@
 //! into the future, and fails if it would then be more than `capacity × refill_ms` from now. A
 //! bucket therefore refills as time passes, without any write.
 //!
-//! All buckets are stored with the *target*, the user whose keys are fetched:
+//! A limit must never starve an honest app, so nothing limits the sum of all callers: a popular
+//! user who keeps the pools filled has a key for everybody.
 //!
-//! - **The target's bucket** is charged for every fetch that takes a key.
-//! - **Each identified caller** has a bucket per target. A full bucket need not be stored. A few of
-//!   the others are kept in the target's account, and the rest in a separate *overflow record*.
-//!   If that record has too many, we drop the buckets that are closest to full, so their callers
-//!   start again with a full bucket.
-//! - **Each pool** of one-time prekeys has a bucket, in which a key costs more the fewer keys are
-//!   left. Callers can take about three quarters of a pool at once. The rest is handed out slowly,
-//!   so that it lasts while the device is offline. A device that is online is asked for more keys
-//!   before this rationing begins, at the [low watermark](crate::outcome::low_watermark).
-//! - **All anonymous callers** share one bucket, with half the capacity and half the rate of the
-//!   target's. They cannot be told apart, so a single one may empty it.
+//! # Callers
 //!
-//! Anonymous callers also get no more keys once a pool is down to half of its size after the last
-//! upload. Taking that first half costs less than half of the pool's tokens, so both keys and
-//! tokens remain for identified callers. This reserve must not be larger than the low watermark.
-//! Otherwise a pool that only anonymous callers use would stop serving them above the watermark,
-//! and its device would never be asked for more keys.
+//! Each caller has a bucket for each *target device*, whose keys it fetches. If a backend names the
+//! calling device, each pair of devices has one, as at Signal. The buckets are stored with the
+//! target's user. A full bucket need not be stored. A few of the others are kept in the account,
+//! and the rest in a separate *overflow record*. If that record has too many, we drop the buckets
+//! that are closest to full, so their callers start again with a full bucket.
+//!
+//! # Rationing
+//!
+//! An attacker with many accounts can still drain a pool while its device is offline. So an upload
+//! may ask for *rationing*. The pool then has a bucket, in which a key costs more the fewer keys are
+//! left. Callers can take about three quarters of the pool at once, and the rest is handed out
+//! slowly. The device must refill at the [low watermark](crate::outcome::low_watermark), before the
+//! rationing begins. An app that waits until its pool is nearly empty would never refill, which is
+//! why rationing is not the default.
+//!
+//! Anonymous callers cannot be told apart, so a single one could empty a pool. A rationed pool
+//! gives them no more keys once it is down to half of its size after the last upload. Taking that
+//! first half costs less than half of the pool's tokens, so both keys and tokens remain for
+//! identified callers. This reserve must not be larger than the low watermark. Otherwise a pool that
+//! only anonymous callers use would stop serving them above the watermark, and its device would
+//! never be asked for more keys. They also share one caller's bucket, so that they cannot keep a
+//! device busy with refills.
 
 use core::{mem, time::Duration};
 
-use oncekey_types::{CallerId, TimestampMs, UserId};
+use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId};
 
 use super::Machine;
 use crate::{
@@ -36,11 +44,11 @@ use crate::{
     digest::{self, CallerTag},
     inspection::Allowance,
     record::{
-        CorruptRecord, Kind, Value as _,
+        Kind,
         account::Account,
-        callers::{CallerBucket, CallerOverflow, CallerOverflowKey},
+        callers::{CallerBucket, CallerBuckets, CallerOverflow, CallerOverflowKey},
         missing,
-        pool::Cursor,
+        pool::Rationing,
     },
     state::StateRead,
 };
@@ -57,10 +65,9 @@ const LIST_REFILL_MS: u64 = 10 * 60 * 1000;
 /// The cost of a key stops rising when its pool is down to this many keys.
 const SMALL_POOL: u32 = 8;
 
-/// The tokens that an anonymous fetch takes from the bucket of all anonymous callers. That bucket
-/// has the same capacity and rate as the target's bucket, so at two tokens per fetch it allows half
-/// as many fetches.
-const ANONYMOUS_TOKENS: u64 = 2;
+/// This many anonymous fetches together cost one token, because all anonymous callers share one
+/// bucket.
+const ANONYMOUS_FETCHES_PER_TOKEN: u64 = 16;
 
 /// This many fetches of KeyPackages together cost a caller one token. They are cheaper because a
 /// sender needs only one session with a device, but a new KeyPackage for each group.
@@ -76,183 +83,97 @@ pub(super) enum CallerClass {
 impl From<&Caller> for CallerClass {
     fn from(caller: &Caller) -> Self {
         match caller {
-            Caller::Identified(_) | Caller::Backend => Self::Identified,
+            Caller::Identified(_) | Caller::Backend(_) => Self::Identified,
             Caller::Anonymous(_) => Self::Anonymous,
         }
     }
 }
 
-/// The new state of each bucket if a fetch is accepted. A bucket that does not apply to the fetch
-/// is `None`.
-pub(super) struct Charge {
-    caller: Option<CallerBucket>,
-    anonymous: Option<TimestampMs>,
-    target: Option<TimestampMs>,
+/// Charges one fetch to its caller's buckets, in memory. [`Machine::pay`] stores the result.
+pub(super) struct Meter {
+    /// `None` if the caller has no limit.
+    payer: Option<Payer>,
+    now: TimestampMs,
+    capacity_ms: u64,
+    /// The buckets of the account and of its overflow record.
+    recent: CallerBuckets,
+    overflow: CallerBuckets,
 }
 
-/// How many keys of a pool are reserved for identified callers after an upload has brought it to
-/// `filled` keys.
-pub(super) fn reserved(filled: u32) -> u32 {
-    (filled / 2).max(1)
+/// A caller who has a limit.
+struct Payer {
+    tag: CallerTag,
+    device: Option<DeviceId>,
+    /// What the fetch of one device costs, as the time that its tokens need to refill.
+    cost_ms: u64,
+}
+
+impl Payer {
+    fn of(command: &Fetch, policy: BucketPolicy) -> Option<Self> {
+        let (caller, device) = match &command.caller {
+            Caller::Identified(caller) => (Some(caller), None),
+            Caller::Backend(Some(sender)) => (Some(&sender.user), sender.device),
+            Caller::Backend(None) => return None,
+            Caller::Anonymous(_) => (None, None),
+        };
+
+        let only_key_packages = command.kinds.iter().all(|kind| kind.is_key_package());
+        let fetches_per_token = match CallerClass::from(&command.caller) {
+            CallerClass::Anonymous => ANONYMOUS_FETCHES_PER_TOKEN,
+            CallerClass::Identified if only_key_packages => KEY_PACKAGES_PER_TOKEN,
+            CallerClass::Identified => 1,
+        };
+        let cost_ms = policy.refill_ms.div_ceil(fetches_per_token);
+
+        Some(Self { tag: digest::caller(&command.user, caller), device, cost_ms })
+    }
+}
+
+impl Meter {
+    /// Charges the caller for keys of the device `target`, and returns whether it may have them.
+    pub(super) fn charge(&mut self, target: DeviceId) -> bool {
+        let Some(payer) = &self.payer else { return true };
+
+        let caller = payer.tag.between(payer.device, target);
+        let bucket = self.recent.find(caller).or_else(|| self.overflow.find(caller));
+        let full_at = bucket.map_or(self.now, |bucket| bucket.full_at);
+        let Some(full_at) = take(full_at, payer.cost_ms, self.capacity_ms, self.now) else {
+            return false;
+        };
+
+        self.recent.put(CallerBucket { caller, full_at }, self.now);
+        true
+    }
+}
+
+/// The rationing of a pool that an upload has just brought to `filled` keys.
+pub(super) fn rationing(filled: u32) -> Rationing {
+    Rationing { full_at: TimestampMs(0), reserved: (filled / 2).max(1) }
 }
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Computes the charge for one fetch, without applying it. Returns `None` if a bucket is empty.
-    pub(super) fn charge_for(
+    /// Prepares to charge a fetch of the user with this `account`.
+    pub(super) fn meter(
         &mut self,
         command: &Fetch,
         account: &Account,
-    ) -> Result<Option<Charge>, ApplyFault> {
-        let now = self.now();
-        let policy = self.policy;
-        let mut charge = Charge { caller: None, anonymous: None, target: None };
-
-        // Every fetch is charged to the target, and an anonymous one also to the shared bucket.
-        if is_enabled(policy.per_target) {
-            charge.target = take_tokens(account.full_at, 1, policy.per_target, now);
-            if charge.target.is_none() {
-                return Ok(None);
-            }
-
-            if let Caller::Anonymous(_) = command.caller {
-                let shared = account.anonymous_full_at;
-                charge.anonymous = take_tokens(shared, ANONYMOUS_TOKENS, policy.per_target, now);
-                if charge.anonymous.is_none() {
-                    return Ok(None);
-                }
-            }
-        }
-
-        // An identified caller is also charged to its own bucket for this target.
-        if let Caller::Identified(caller) = &command.caller
-            && is_enabled(policy.per_caller)
-        {
-            let caller = digest::caller(&command.user, caller);
-            let full_at = self.caller_full_at(&command.user, account, caller)?;
-
-            let mut cost_ms = policy.per_caller.refill_ms;
-            if command.kinds.iter().all(|kind| kind.is_key_package()) {
-                cost_ms = cost_ms.div_ceil(KEY_PACKAGES_PER_TOKEN);
-            }
-
-            let Some(full_at) = take(full_at, cost_ms, capacity_ms(policy.per_caller), now) else {
-                return Ok(None);
-            };
-            charge.caller = Some(CallerBucket { caller, full_at });
-        }
-
-        Ok(Some(charge))
-    }
-
-    /// Returns when the bucket of `caller` for the target `user` is full again.
-    fn caller_full_at(
-        &mut self,
-        user: &UserId,
-        account: &Account,
-        caller: CallerTag,
-    ) -> Result<TimestampMs, ApplyFault> {
-        let bucket = match account.callers.find(caller) {
-            Some(bucket) => Some(bucket),
-            None => {
-                self.read_overflow(user, account, |bytes| CallerOverflow::find(bytes, caller))?
-            }
-        };
-        Ok(bucket.map_or(self.now(), |bucket| bucket.full_at))
-    }
-
-    /// Returns what is left of the rate limit of `caller` for the target `user`. If `caller` is
-    /// `None`, it reports a full bucket. Returns `None` if the policy disables that limit.
-    pub(super) fn caller_allowance(
-        &mut self,
-        user: &UserId,
-        account: &Account,
-        caller: Option<&CallerId>,
-    ) -> Result<Option<Allowance>, ApplyFault> {
-        let full_at = match caller {
-            Some(caller) => self.caller_full_at(user, account, digest::caller(user, caller))?,
-            None => self.now(),
-        };
-
+    ) -> Result<Meter, ApplyFault> {
         let policy = self.policy.per_caller;
-        Ok(is_enabled(policy).then(|| allowance(full_at, 1, policy, self.now())))
+        let payer = if is_enabled(policy) { Payer::of(command, policy) } else { None };
+        let overflow = match payer {
+            Some(_) => self.read_overflow(&command.user, account)?,
+            None => CallerBuckets::default(),
+        };
+
+        let recent = account.callers.clone();
+        Ok(Meter { payer, now: self.now(), capacity_ms: capacity_ms(policy), recent, overflow })
     }
 
-    /// Returns what is left of the target's rate limit, unless the policy disables it.
-    pub(super) fn target_allowance(&self, account: &Account) -> Option<Allowance> {
-        let policy = self.policy.per_target;
-        is_enabled(policy).then(|| allowance(account.full_at, 1, policy, self.now()))
-    }
-
-    /// Returns what is left of the anonymous callers' rate limit, unless the policy disables it.
-    pub(super) fn anonymous_allowance(&self, account: &Account) -> Option<Allowance> {
-        let policy = self.policy.per_target;
-        let full_at = account.anonymous_full_at;
-        is_enabled(policy).then(|| allowance(full_at, ANONYMOUS_TOKENS, policy, self.now()))
-    }
-
-    pub(super) fn list_allowance(&self, account: &Account) -> Allowance {
-        let policy = BucketPolicy { capacity: self.bounds.lists, refill_ms: LIST_REFILL_MS };
-        allowance(account.lists_full_at, 1, policy, self.now())
-    }
-
-    /// Decodes the user's overflow record with `decode`. Returns the default if all its buckets
-    /// have refilled.
-    fn read_overflow<T: Default>(
-        &mut self,
-        user: &UserId,
-        account: &Account,
-        decode: impl FnOnce(&[u8]) -> Result<T, CorruptRecord>,
-    ) -> Result<T, ApplyFault> {
-        if account.overflow_full_at.is_none_or(|at| at <= self.now()) {
-            return Ok(T::default());
-        }
-
-        let overflow = self.records.read_with(&CallerOverflowKey(user), decode)?;
-        Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?)
-    }
-
-    /// Returns when the pool's bucket would be full again after paying for one more key. Returns
-    /// `None` if the bucket has too few tokens, or if `caller` is anonymous and only reserved keys
-    /// are left. Disabling the target's limit disables both checks.
-    pub(super) fn pool_full_at(&self, pool: &Cursor, caller: CallerClass) -> Option<TimestampMs> {
-        if !is_enabled(self.policy.per_target) {
-            return Some(pool.full_at);
-        }
-        if caller == CallerClass::Anonymous && pool.count() <= pool.reserved {
-            return None;
-        }
-
-        let cost = POOL_REFILL_MS / u64::from(pool.count().max(SMALL_POOL));
-        take(pool.full_at, cost, POOL_CAPACITY_MS, self.now())
-    }
-
-    /// Returns when the user's bucket for device lists would be full again after paying for one
-    /// more list, or `None` if the bucket is empty.
-    pub(super) fn lists_full_at(&self, account: &Account) -> Option<TimestampMs> {
-        let capacity_ms = LIST_REFILL_MS * u64::from(self.bounds.lists);
-        take(account.lists_full_at, LIST_REFILL_MS, capacity_ms, self.now())
-    }
-
-    /// Applies the `charge` to the buckets. `account` is changed only in memory, and must be
-    /// written afterwards.
-    pub(super) fn pay(
-        &mut self,
-        user: &UserId,
-        account: &mut Account,
-        charge: &Charge,
-    ) -> Result<(), ApplyFault> {
-        let Charge { caller, anonymous, target } = charge;
-        let now = self.now();
-
-        if let Some(full_at) = *target {
-            account.full_at = full_at;
-        }
-        if let Some(full_at) = *anonymous {
-            account.anonymous_full_at = full_at;
-        }
-        if let Some(bucket) = *caller {
-            account.callers.put(bucket, now);
-        }
+    /// Stores the buckets that the `meter` has charged. `account` is changed only in memory, and
+    /// must be written afterwards.
+    pub(super) fn pay(&mut self, user: &UserId, account: &mut Account, meter: Meter) {
+        let Meter { payer, now, recent, mut overflow, .. } = meter;
+        account.callers = recent;
 
         // Delete the overflow record once all buckets in it are full again.
         if account.overflow_full_at.is_some_and(|at| at <= now) {
@@ -260,24 +181,108 @@ impl<S: StateRead> Machine<'_, S> {
             self.records.delete(&CallerOverflowKey(user));
         }
 
-        // Every fetch rewrites the account, so the account must stay small.
-        if account.callers.len() > self.bounds.callers_in_account {
-            self.move_to_overflow(user, account)?;
+        // Every fetch rewrites the account, so the account must stay small. Without a payer, the
+        // meter has not read the overflow record, and has added no bucket.
+        if payer.is_none() || account.callers.len() <= self.bounds.callers_in_account {
+            return;
         }
-        Ok(())
-    }
 
-    /// Moves all callers' buckets from the account to the overflow record.
-    fn move_to_overflow(&mut self, user: &UserId, account: &mut Account) -> Result<(), ApplyFault> {
-        let mut overflow = self.read_overflow(user, account, CallerOverflow::from_bytes)?.0;
         for bucket in mem::take(&mut account.callers).iter() {
-            overflow.put(bucket, self.now());
+            overflow.put(bucket, now);
         }
-
         overflow.evict_to(self.bounds.callers_in_overflow);
         account.overflow_full_at = overflow.iter().map(|bucket| bucket.full_at).max();
         self.records.write(&CallerOverflowKey(user), &CallerOverflow(overflow));
-        Ok(())
+    }
+
+    /// Reads the buckets of the user's overflow record, unless they have all refilled.
+    fn read_overflow(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+    ) -> Result<CallerBuckets, ApplyFault> {
+        if account.overflow_full_at.is_none_or(|at| at <= self.now()) {
+            return Ok(CallerBuckets::default());
+        }
+
+        let overflow = self.records.read(&CallerOverflowKey(user))?;
+        Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?.0)
+    }
+
+    /// Returns the `rationing` of a pool with `count` keys after paying for one more. Returns `None`
+    /// if the pool's bucket has too few tokens, or if `caller` is anonymous and only reserved keys
+    /// are left.
+    pub(super) fn ration(
+        &self,
+        rationing: Rationing,
+        count: u32,
+        caller: CallerClass,
+    ) -> Option<Rationing> {
+        if !is_enabled(self.policy.per_caller) {
+            return Some(rationing);
+        }
+        if caller == CallerClass::Anonymous && count <= rationing.reserved {
+            return None;
+        }
+
+        let cost = POOL_REFILL_MS / u64::from(count.max(SMALL_POOL));
+        let full_at = take(rationing.full_at, cost, POOL_CAPACITY_MS, self.now())?;
+        Some(Rationing { full_at, ..rationing })
+    }
+
+    /// Returns what is left of the emptiest bucket that `caller` has for the devices of `user`. If
+    /// `caller` is `None`, it reports a full bucket. Returns `None` if the policy disables the limit.
+    pub(super) fn caller_allowance(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        caller: Option<&CallerId>,
+    ) -> Result<Option<Allowance>, ApplyFault> {
+        let full_at = match caller {
+            Some(_) => self.latest_full_at(user, account, digest::caller(user, caller))?,
+            None => self.now(),
+        };
+
+        let policy = self.policy.per_caller;
+        Ok(is_enabled(policy).then(|| allowance(full_at, policy.refill_ms, policy, self.now())))
+    }
+
+    /// Like [`caller_allowance`](Self::caller_allowance), for all anonymous callers together.
+    pub(super) fn anonymous_allowance(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+    ) -> Result<Option<Allowance>, ApplyFault> {
+        let full_at = self.latest_full_at(user, account, digest::caller(user, None))?;
+
+        let policy = self.policy.per_caller;
+        let cost_ms = policy.refill_ms.div_ceil(ANONYMOUS_FETCHES_PER_TOKEN);
+        Ok(is_enabled(policy).then(|| allowance(full_at, cost_ms, policy, self.now())))
+    }
+
+    /// Returns when all buckets of `caller` for the devices of `user` are full again.
+    fn latest_full_at(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        caller: CallerTag,
+    ) -> Result<TimestampMs, ApplyFault> {
+        let overflow = self.read_overflow(user, account)?;
+        let buckets = account.callers.iter().chain(overflow.iter());
+        let own = buckets.filter(|bucket| bucket.caller.is_same_caller(caller));
+        Ok(own.map(|bucket| bucket.full_at).max().unwrap_or(self.now()))
+    }
+
+    pub(super) fn list_allowance(&self, account: &Account) -> Allowance {
+        let policy = BucketPolicy { capacity: self.bounds.lists, refill_ms: LIST_REFILL_MS };
+        allowance(account.lists_full_at, LIST_REFILL_MS, policy, self.now())
+    }
+
+    /// Returns when the user's bucket for device lists would be full again after paying for one
+    /// more list, or `None` if the bucket is empty.
+    pub(super) fn lists_full_at(&self, account: &Account) -> Option<TimestampMs> {
+        let capacity_ms = LIST_REFILL_MS * u64::from(self.bounds.lists);
+        take(account.lists_full_at, LIST_REFILL_MS, capacity_ms, self.now())
     }
 }
 
@@ -289,15 +294,15 @@ fn is_enabled(policy: BucketPolicy) -> bool {
     policy.capacity > 0 && policy.refill_ms > 0
 }
 
-/// What is left of a bucket with an enabled `policy`, for requests that each cost `tokens`.
+/// What is left of a bucket with an enabled `policy`, for requests whose tokens need `cost_ms` to
+/// refill.
 fn allowance(
     full_at: TimestampMs,
-    tokens: u64,
+    cost_ms: u64,
     policy: BucketPolicy,
     now: TimestampMs,
 ) -> Allowance {
     let capacity_ms = capacity_ms(policy);
-    let cost_ms = policy.refill_ms.saturating_mul(tokens);
     let used_ms = full_at.0.saturating_sub(now.0);
     Allowance {
         capacity: capacity_ms / cost_ms,
@@ -305,15 +310,6 @@ fn allowance(
         refill_ms: cost_ms,
         wait_ms: used_ms.saturating_add(cost_ms).saturating_sub(capacity_ms),
     }
-}
-
-fn take_tokens(
-    full_at: TimestampMs,
-    tokens: u64,
-    policy: BucketPolicy,
-    now: TimestampMs,
-) -> Option<TimestampMs> {
-    take(full_at, policy.refill_ms.saturating_mul(tokens), capacity_ms(policy), now)
 }
 
 /// Takes tokens that need `cost_ms` to refill, and returns when the bucket is then full again.

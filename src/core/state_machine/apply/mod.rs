@@ -28,8 +28,8 @@
 //! - The result is stored for retries, until it expires or [`IDEMPOTENT_FETCHES_PER_SHARD_MAX`]
 //!   newer requests exist. Until then, a retry takes no key and succeeds whatever has changed in
 //!   the account, unless its access key is outdated. Refusals are not stored (see `idempotency`).
-//! - A fetch that takes keys is charged to the rate limits of its target, of its caller and of each
-//!   pool. Over a limit, it gets bundles without one-time prekeys (see `limit`).
+//! - A fetch that takes keys is charged to its caller's rate limit for each device, and to each
+//!   rationed pool. Over a limit, it gets that bundle without one-time prekeys (see `limit`).
 //!
 //! # Writes
 //!
@@ -78,7 +78,7 @@ mod used_keys;
 use std::{collections::HashMap, time::Duration};
 
 use oncekey_types::{
-    DeviceId, HashRange, LogIndex, PreKeyKind, TimestampMs, UserId,
+    DeviceId, HashRange, LogIndex, TimestampMs, UserId,
     limits::{
         DEVICES_PER_USER_MAX, IDEMPOTENT_FETCHES_PER_SHARD_MAX, OVERFLOW_CALLERS_MAX, POOL_MAX,
     },
@@ -111,24 +111,20 @@ pub struct Applied {
     /// The writes of the batch. The caller must commit them atomically, together with the applied
     /// index.
     pub changes: Changes,
-    /// Facts about the bundles that were handed out, for metrics.
-    pub observations: Vec<Observation>,
+    /// The ages of the signed prekeys that were handed out, for metrics.
+    pub signed_prekey_ages: Vec<SignedPreKeyAge>,
     /// The log time after the batch.
     pub time: TimestampMs,
     /// The hashes of the users whom the shard owns now.
     pub owned: HashRange,
 }
 
-/// A fact about the keys of a device at a fetch. Does not identify the device.
+/// The age of a signed prekey at a fetch. It does not identify the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Observation {
-    /// One-time prekeys left in a pool.
-    Pool { kind: PreKeyKind, left: u32 },
-    SignedPreKey {
-        /// Age in seconds, by its device's clock.
-        age_s: u64,
-        is_expired: bool,
-    },
+pub struct SignedPreKeyAge {
+    /// The age in seconds, by its device's clock.
+    pub age_s: u64,
+    pub is_expired: bool,
 }
 
 /// Whether the outcomes of fetches contain their bundles. The changes to the state are the same in
@@ -195,7 +191,7 @@ impl Bounds {
         pool: POOL_MAX as u32,
         idempotent_fetches: IDEMPOTENT_FETCHES_PER_SHARD_MAX,
         // Minimizes the bytes written per fetch when the overflow record has its maximum size.
-        callers_in_account: 10,
+        callers_in_account: 20,
         callers_in_overflow: OVERFLOW_CALLERS_MAX,
         lists: 32,
     };
@@ -249,7 +245,7 @@ fn apply_within(
             index,
         },
         retried: HashMap::new(),
-        observations: Vec::with_capacity(2 * commands),
+        signed_prekey_ages: Vec::with_capacity(commands),
     };
 
     let mut outcomes = Vec::with_capacity(commands);
@@ -264,11 +260,11 @@ fn apply_within(
     }
     machine.idempotency_index.end(machine.meta.idempotency_queue);
 
-    let Machine { records, observations, meta: Meta { time, ownership, .. }, .. } = machine;
+    let Machine { records, signed_prekey_ages, meta: Meta { time, ownership, .. }, .. } = machine;
     Ok(Applied {
         outcomes,
         changes: records.into_changes(),
-        observations,
+        signed_prekey_ages,
         time,
         owned: ownership.owned,
     })
@@ -292,7 +288,7 @@ struct Machine<'a, S> {
     /// A cache of the idempotency records that this batch has read, by number. Retries of fetches
     /// from the same record often arrive together.
     retried: HashMap<u64, IdempotencyRecord>,
-    observations: Vec<Observation>,
+    signed_prekey_ages: Vec<SignedPreKeyAge>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -418,7 +414,7 @@ pub(crate) fn pool_summary(record: &Device, pool: &Cursor) -> PoolSummary {
         count: pool.count(),
         filled: history.map_or(0, |history| history.filled),
         uploads: history.map_or(0, |history| history.uploads),
-        last_resort: record.info.last_resort_id(pool.kind),
+        last_resort: record.info.last_resort(pool.kind).map(|last_resort| last_resort.prekey.id),
         ids: None,
     }
 }

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use oncekey_types::{
-    DeviceId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId, key::OneTimePreKey,
+    DeviceId, PreKeyKind, RegistrationId, UnixSeconds, UserId, key::OneTimePreKey,
 };
 
 use super::Machine;
@@ -80,10 +80,7 @@ impl<S: StateRead> Machine<'_, S> {
             rest = later;
         }
 
-        // An upload resets the pool's rate limit, and sets how many keys anonymous callers must
-        // leave in the pool.
-        cursor.full_at = TimestampMs(0);
-        cursor.reserved = super::limit::reserved(cursor.count());
+        cursor.has_had_keys = true;
         history.filled = cursor.count();
         history.uploads = history.uploads.wrapping_add(1);
         Ok(())

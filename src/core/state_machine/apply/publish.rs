@@ -18,13 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
     OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
-    key::{KemPreKey, OneTimePreKey, SignedPreKey},
+    key::{IdentityKind, OneTimePreKey, SignedPreKey},
     limits::PREKEY_KINDS_MAX,
 };
 
 use super::{
     CommandError, Machine, check,
     devices::Accepted,
+    limit,
     list::AccountKeyChange,
     pool::count_expired,
     pool_summary,
@@ -37,7 +38,7 @@ use crate::{
         PublishMode,
     },
     digest::{self, PreKeyTag},
-    outcome::{Malformed, Outcome, PublishPart, Published, Refusal, Superseded},
+    outcome::{Outcome, PublishPart, Published, Refusal, Superseded},
     record::{
         account::{Account, AccountRecordKey, Authentication, DeviceEntry},
         device::{Device, DeviceKey, WriteTimes},
@@ -82,6 +83,8 @@ struct PoolChange {
     forgotten: Vec<PreKeyTag>,
     appended: Vec<OneTimePreKey>,
     expires: Vec<UnixSeconds>,
+    /// Whether the pool is rationed once keys have been appended.
+    rationed: bool,
     /// The index of the pool after these changes, unless the stored one is still right.
     index: Option<PoolIndex>,
 }
@@ -244,8 +247,13 @@ impl<S: StateRead> Machine<'_, S> {
             self.may_register(user, &signed.by, &new, account, stored)?;
         }
 
-        let accepted = self.find_place(user, account, &new, command.device_list())?;
+        let mut accepted = self.find_place(user, account, &new, command.device_list())?;
         self.check_not_erased(user, &new.identity_key.key)?;
+
+        // Some libraries, such as Olm, use their one-time prekeys without a signed prekey.
+        if new.identity_key.kind == IdentityKind::Opaque {
+            accepted.entry.signed_prekey_expires = UnixSeconds(u64::MAX);
+        }
 
         let has_tombstone = self.tombstones(user)?.earliest(device) > TimestampMs(0);
         let reinstalled = if stored.is_some() || has_tombstone { time } else { TimestampMs(0) };
@@ -315,6 +323,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut admitted = Admitted::default();
         if let Some(last_resort) = &upload.last_resort
             && draft.rotate_last_resort(pool, last_resort)?
+            && draft.shares_ids_with_last_resort(kind)
         {
             admitted.ids.insert(last_resort.prekey.id);
         }
@@ -335,7 +344,8 @@ impl<S: StateRead> Machine<'_, S> {
         let replaced = waiting.iter().filter(is_replaced).map(|key| key.tag).collect();
 
         // A later replacement would have dropped the uploaded keys, had they arrived before it.
-        let mut change = PoolChange { kind, expired, ..PoolChange::default() };
+        let mut change =
+            PoolChange { kind, expired, rationed: upload.rationed, ..PoolChange::default() };
         if !is_superseded {
             draft.admit_keys(pool, upload, &waiting, &replaced, &mut admitted)?;
         }
@@ -390,7 +400,13 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         let history = draft.record.history_mut(change.kind);
-        self.push_keys(user, &mut draft.entry, history, &change.appended, &change.expires)
+        self.push_keys(user, &mut draft.entry, history, &change.appended, &change.expires)?;
+
+        if !change.appended.is_empty() {
+            let cursor = draft.entry.pool_mut(change.kind);
+            cursor.rationing = change.rationed.then(|| limit::rationing(cursor.count()));
+        }
+        Ok(())
     }
 
     /// Writes the records of the draft, and returns the reply. The caller writes the account.
@@ -429,10 +445,7 @@ impl Draft {
 
         self.record.times.signed_prekey = self.time;
         self.entry.note_signed_prekey(new);
-
-        // A KEM prekey with an id of its own is rotated separately, so it stays.
-        let separate = current.take().and_then(|old| old.kem).filter(|kem| kem.id.is_some());
-        *current = Some(SignedPreKey { kem: new.kem.clone().or(separate), ..new.clone() });
+        *current = Some(new.clone());
 
         // Many backends send the current key with every refill, which must not reset its age.
         if !is_current {
@@ -445,7 +458,8 @@ impl Draft {
     /// whether that has changed the key.
     fn rotate_last_resort(&mut self, pool: usize, new: &LastResort) -> Result<bool, Refusal> {
         let part = PublishPart::LastResort { pool };
-        let is_current = self.record.info.has_last_resort(new);
+        let current = self.record.info.last_resort(new.kind);
+        let is_current = current.is_some_and(|current| current.prekey == new.prekey);
 
         let history = self.record.history_mut(new.kind);
         let latest = history.last_resort_at;
@@ -458,16 +472,9 @@ impl Draft {
         }
         history.last_resort_at = self.time;
 
-        let info = &mut self.record.info;
-        if new.kind.has_last_resort_in_signed_prekey() {
-            let signed_prekey = info.signed_prekey.as_mut();
-            let signed_prekey = signed_prekey.ok_or(Refusal::Malformed { what: Malformed::Key })?;
-            let OneTimePreKey { id, key, signature } = new.prekey.clone();
-            signed_prekey.kem = Some(KemPreKey { id: Some(id), key, signature });
-        } else {
-            info.last_resort.retain(|other| other.kind != new.kind);
-            info.last_resort.push(new.clone());
-        }
+        let stored = &mut self.record.info.last_resort;
+        stored.retain(|other| other.kind != new.kind);
+        stored.push(new.clone());
         Ok(!is_current)
     }
 
@@ -483,7 +490,7 @@ impl Draft {
     ) -> Result<(), Refusal> {
         let kind = upload.kind;
         let time = self.time;
-        let later = waiting.iter().filter(|key| has_ids(kind) && key.time > time);
+        let later = waiting.iter().filter(|key| self.is_id(kind, key.id) && key.time > time);
         let later: BTreeMap<_, _> = later.map(|key| (key.id, key)).collect();
 
         for (position, key) in upload.one_time_prekeys.iter().enumerate() {
@@ -526,10 +533,9 @@ impl Draft {
         admitted: &Admitted,
         change: &mut PoolChange,
     ) {
-        let history = self.record.history_mut(change.kind);
         for offset in (0..waiting.len()).rev() {
             let key = waiting[offset];
-            let is_overwritten = has_ids(change.kind) && admitted.ids.contains(&key.id);
+            let is_overwritten = self.is_id(change.kind, key.id) && admitted.ids.contains(&key.id);
             if !replaced.contains(&key.tag) && !is_overwritten {
                 continue;
             }
@@ -543,8 +549,26 @@ impl Draft {
             // We forget the key, so only its time can keep a retry of its publish from adding it
             // again. The time stops at our own, so that a retry of this publish is not superseded.
             let after_key = key.time.next().min(self.time);
+            let history = self.record.history_mut(change.kind);
             history.replaced_at = history.replaced_at.max(after_key);
         }
+    }
+
+    /// Whether the app finds the private key of a prekey of this `kind` by its `id`, so that another
+    /// key with that id overwrites it. MLS libraries use the hash of the KeyPackage instead, and an
+    /// opaque key has the id 0 if it was published without one.
+    fn is_id(&self, kind: PreKeyKind, id: OneTimePreKeyId) -> bool {
+        !kind.is_key_package() && (id.0 != 0 || !self.is_opaque())
+    }
+
+    /// Whether the app stores the last-resort prekey of this `kind` among its one-time prekeys, as
+    /// libsignal does with Kyber. Other libraries, such as vodozemac, number the two separately.
+    fn shares_ids_with_last_resort(&self, kind: PreKeyKind) -> bool {
+        kind.is_kem() && !self.is_opaque()
+    }
+
+    fn is_opaque(&self) -> bool {
+        self.record.info.identity_key.kind == IdentityKind::Opaque
     }
 
     /// Refuses a new one-time prekey whose `id` is that of the last-resort prekey of its `kind`. If
@@ -555,10 +579,9 @@ impl Draft {
         id: OneTimePreKeyId,
         part: PublishPart,
     ) -> Result<Option<TimestampMs>, Refusal> {
-        let current =
-            self.record.info.signed_prekey.as_ref().and_then(|signed| signed.kem.as_ref());
-        let has_id = current.is_some_and(|current| current.id == Some(id));
-        if !kind.has_last_resort_in_signed_prekey() || !has_id {
+        let current = self.record.info.last_resort.iter().find(|stored| stored.kind == kind);
+        let has_id = current.is_some_and(|current| current.prekey.id == id);
+        if !self.shares_ids_with_last_resort(kind) || !has_id {
             return Ok(None);
         }
 
@@ -593,12 +616,6 @@ impl Draft {
         }
         is_superseded
     }
-}
-
-/// KeyPackages are exempt from the rules on ids, because MLS libraries find a private key by the
-/// hash of its KeyPackage.
-fn has_ids(kind: PreKeyKind) -> bool {
-    !kind.is_key_package()
 }
 
 /// Returns whether `command` begins a new installation, because its device is not registered or

@@ -232,8 +232,8 @@ impl<S: StateRead> Machine<'_, S> {
 
 /// The account with empty pools and with registration ids that no cluster has used.
 fn restored_account(mut account: Account, epoch: Epoch) -> Account {
-    for entry in &mut account.devices {
-        entry.pools.iter_mut().for_each(|pool| *pool = Cursor::empty(pool.kind));
+    for pool in account.devices.iter_mut().flat_map(|entry| &mut entry.pools) {
+        *pool = Cursor { has_had_keys: pool.has_had_keys, ..Cursor::empty(pool.kind) };
     }
 
     // A backup does not contain the callers' token buckets, so every caller starts with a full one.

@@ -125,7 +125,6 @@ mod tests {
         let policy = Policy {
             retry_window_ms: u64::MAX,
             per_caller: bucket,
-            per_target: bucket,
             account_key_reset_wait_ms: u64::MAX,
             device_expiry_ms: u64::MAX,
         };

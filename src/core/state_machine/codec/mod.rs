@@ -86,7 +86,7 @@ fn encoded<T>(result: Result<T, EncodeError>) {
 /// then refuse all older data. A variant at the end of an enum needs no new version, but older
 /// nodes cannot decode it, so no leader may propose it before its
 /// [`ClusterVersion`](crate::ClusterVersion) is active.
-pub(crate) const VERSION: u8 = 6;
+pub(crate) const VERSION: u8 = 7;
 
 fn append_versioned(value: &impl Serialize, bytes: &mut Vec<u8>) {
     bytes.push(VERSION);

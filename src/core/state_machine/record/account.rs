@@ -48,11 +48,6 @@ pub(crate) struct Account {
     pub(crate) account_key_reset: Option<AccountKeyReset>,
     /// The log time at which the bucket that limits new device lists is full again.
     pub(crate) lists_full_at: TimestampMs,
-    /// The log time at which the bucket that limits all fetches of this user's keys is full again.
-    pub(crate) full_at: TimestampMs,
-    /// The log time at which the bucket of the anonymous callers is full again. Rotating the access
-    /// key does not reset it.
-    pub(crate) anonymous_full_at: TimestampMs,
     /// The hash of the access key. Only a [known](Self::is_known) user can have an access key.
     pub(crate) access_key: Option<HashedAccessKey>,
     /// The token buckets of the most recent callers. When there are too many, they move to a
@@ -81,8 +76,8 @@ pub(crate) struct DeviceEntry {
     pub(crate) pools: Vec<Cursor>,
     /// When its last write was accepted, by a leader's wall clock.
     pub(crate) last_active: UnixSeconds,
-    /// When the signed prekey expires, or zero if the device has none. This copy lets a follower
-    /// apply a fetch without reading the device's record.
+    /// When the signed prekey expires, or zero if the device needs one and has none. This copy lets
+    /// a follower apply a fetch without reading the device's record.
     pub(crate) signed_prekey_expires: UnixSeconds,
     /// Whether the device [is on](DeviceList::has) the user's current device list. It is also true
     /// if the user has no list. The one-time prekeys of unlisted devices are not handed out, and
@@ -110,6 +105,13 @@ impl DeviceEntry {
     pub(crate) fn serves(&self, kind: PreKeyKind, now: UnixSeconds) -> bool {
         let lacks_signed_prekey = kind.needs_signed_prekey() && self.signed_prekey_expires <= now;
         self.is_listed && !lacks_signed_prekey
+    }
+
+    /// How many keys each pool has, without the pools that have only ever had a last-resort prekey.
+    /// That of X25519 always counts, because every app with a signed prekey should fill it.
+    pub(crate) fn keys_left(&self) -> Vec<(PreKeyKind, u32)> {
+        let is_used = |pool: &&Cursor| pool.has_had_keys || pool.kind == PreKeyKind::X25519;
+        self.pools.iter().filter(is_used).map(|pool| (pool.kind, pool.count())).collect()
     }
 
     pub(crate) fn pool(&self, kind: PreKeyKind) -> Option<&Cursor> {
@@ -197,8 +199,6 @@ impl Default for Account {
             last_fetch: None,
             account_key_reset: None,
             lists_full_at: TimestampMs(0),
-            full_at: TimestampMs(0),
-            anonymous_full_at: TimestampMs(0),
             access_key: None,
             callers: CallerBuckets::default(),
             overflow_full_at: None,

@@ -1,5 +1,5 @@
-//! The token buckets that limit how often each caller can fetch one user's keys. A caller for whom
-//! no bucket is stored counts as having a full one.
+//! The token buckets that limit how often each caller can fetch the keys of each of a user's
+//! devices. A bucket that is not stored counts as full.
 //!
 //! New buckets are stored in the user's account. Every fetch rewrites the account, so it must stay
 //! small: when it has too many buckets, they all move to an *overflow record*, which most users
@@ -8,10 +8,10 @@
 use oncekey_types::{TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
-use super::{BincodeValue, CorruptRecord, Key, KeyWriter, Kind, corrupt, first_fields};
+use super::{BincodeValue, Key, KeyWriter, Kind};
 use crate::digest::CallerTag;
 
-/// The tokens of one caller.
+/// The tokens of one caller for one target device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CallerBucket {
     pub(crate) caller: CallerTag,
@@ -34,7 +34,7 @@ impl CallerBucket {
     }
 }
 
-/// A list with at most one bucket for each caller. The buckets stay encoded in memory, so reading
+/// A list with at most one bucket for each tag. The buckets stay encoded in memory, so reading
 /// and writing the list is a plain copy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct CallerBuckets(Vec<Encoded>);
@@ -51,7 +51,7 @@ impl TryFrom<&[u8]> for CallerBuckets {
     fn try_from(bytes: &[u8]) -> Result<Self, ()> {
         let (stored, []) = bytes.as_chunks() else { return Err(()) };
 
-        // Leave room for the bucket that a fetch may add.
+        // Leave room for the bucket that a fetch of one device may add.
         let mut buckets = Vec::with_capacity(stored.len() + 1);
         buckets.extend_from_slice(stored);
         Ok(Self(buckets))
@@ -99,19 +99,6 @@ impl Key for CallerOverflowKey<'_> {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CallerOverflow(#[serde(with = "oncekey_types::octets")] pub(crate) CallerBuckets);
-
-impl CallerOverflow {
-    /// The bucket of `caller` in an encoded record. Searches without copying the record.
-    pub(crate) fn find(
-        bytes: &[u8],
-        caller: CallerTag,
-    ) -> Result<Option<CallerBucket>, CorruptRecord> {
-        let (buckets, []) = first_fields::<Self, &[u8]>(bytes)?.as_chunks() else {
-            return Err(corrupt(Kind::CallerOverflow, "value", "has an incomplete bucket"));
-        };
-        Ok(buckets.iter().map(CallerBucket::decode).find(|bucket| bucket.caller == caller))
-    }
-}
 
 impl BincodeValue for CallerOverflow {
     const KIND: Kind = Kind::CallerOverflow;

@@ -44,17 +44,24 @@ pub(crate) struct Cursor {
     pub(crate) head: u64,
     /// Position of the next key to be uploaded.
     pub(crate) tail: u64,
-    /// The log time at which the bucket that limits fetches from this pool is full again. An upload
-    /// refills the bucket.
+    /// Whether the pool has ever had a key, even before a restore.
+    pub(crate) has_had_keys: bool,
+    /// Set if the last upload that added keys has asked for rationing.
+    pub(crate) rationing: Option<Rationing>,
+}
+
+/// The state of a rationed pool, which each upload of new keys resets (see `apply::limit`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Rationing {
+    /// The log time at which the bucket that limits fetches from this pool is full again.
     pub(crate) full_at: TimestampMs,
-    /// How many of the last keys go only to identified callers. An upload sets it; see
-    /// `apply::limit`.
+    /// How many of the last keys go only to identified callers.
     pub(crate) reserved: u32,
 }
 
 impl Cursor {
     pub(crate) fn empty(kind: PreKeyKind) -> Self {
-        Self { kind, head: 0, tail: 0, full_at: TimestampMs(0), reserved: 0 }
+        Self { kind, head: 0, tail: 0, has_had_keys: false, rationing: None }
     }
 
     /// Returns the number of keys that wait in the pool.

@@ -33,7 +33,7 @@ const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
 /// start. Never reuse a number.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 
 /// Why a node cannot start with a data folder.
 #[derive(Debug, thiserror::Error)]

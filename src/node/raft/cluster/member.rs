@@ -95,7 +95,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 9, oldest: 9 }
+        Self { newest: 10, oldest: 10 }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use futures_util::future::BoxFuture;
+use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpSocket, TcpStream},
@@ -13,13 +14,8 @@ const BACKLOG: u32 = 1024;
 
 /// Opens and accepts connections. [`Tcp`] is the real network, and the simulator has its own.
 pub trait Network: Send + Sync + 'static {
-    /// Listens on `address`; port 0 means any free port. For each direction of a connection, the
-    /// kernel buffers about `buffer_bytes`, or its default amount.
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
+    /// Listens on `address`; port 0 means any free port.
+    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 
     /// Looks up the host of `address`, so that [`connect`](Self::connect) need not wait for DNS. A
     /// lookup has its own timeout, and goes on if the future is dropped.
@@ -54,6 +50,10 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Splits it into two halves that do not wait for each other.
     fn into_halves(self: Box<Self>) -> (ReadHalf, WriteHalf);
+
+    /// Fixes the kernel's buffer for each direction at about `bytes`, if there is a kernel. By
+    /// default, the buffers grow to megabytes while data flows quickly.
+    fn limit_buffers(&self, _bytes: usize) {}
 }
 
 /// The machine's own TCP sockets. The server builds on this, and adds its own DNS lookups.
@@ -61,23 +61,13 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
 pub struct Tcp;
 
 impl Network for Tcp {
-    fn bind(
-        &self,
-        address: SocketAddr,
-        buffer_bytes: Option<u32>,
-    ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4(),
                 SocketAddr::V6(_) => TcpSocket::new_v6(),
             }?;
             socket.set_reuseaddr(true)?;
-
-            // Accepted connections inherit the buffer sizes.
-            if let Some(bytes) = buffer_bytes {
-                socket.set_recv_buffer_size(bytes)?;
-                socket.set_send_buffer_size(bytes)?;
-            }
 
             socket.bind(address)?;
             let listener = socket.listen(BACKLOG)?;
@@ -113,5 +103,12 @@ impl Stream for TcpStream {
     fn into_halves(self: Box<Self>) -> (ReadHalf, WriteHalf) {
         let (read, write) = self.into_split();
         (Box::new(read), Box::new(write))
+    }
+
+    fn limit_buffers(&self, bytes: usize) {
+        // These calls fail only if the connection is already closed.
+        let socket = SockRef::from(self);
+        let _ = socket.set_recv_buffer_size(bytes);
+        let _ = socket.set_send_buffer_size(bytes);
     }
 }

@@ -194,8 +194,7 @@ fn peer_pool(config: &NodeConfig, identity: &Arc<Identity>, faults: &FaultSink) 
 
 async fn listen(config: &NodeConfig) -> Result<(Box<dyn Listener>, SocketAddr), StartError> {
     let failed = |source| StartError::Listen { address: config.peer_listen, source };
-    let listener =
-        config.environment.network.bind(config.peer_listen, None).await.map_err(failed)?;
+    let listener = config.environment.network.bind(config.peer_listen).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
 }

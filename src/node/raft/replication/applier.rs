@@ -399,7 +399,7 @@ impl Applier {
 
                 clock.observe(applied.time);
                 if is_awaited {
-                    self.metrics.applied(&applied.outcomes, &applied.observations);
+                    self.metrics.applied(&applied.outcomes, &applied.signed_prekey_ages);
                 }
 
                 let reply = EntryResult::Outcomes(applied.outcomes, None);

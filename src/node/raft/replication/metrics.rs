@@ -11,8 +11,8 @@
 use std::sync::Arc;
 
 use oncekey_state_machine::{
-    Observation,
-    outcome::{OneTimePreKeyResult, Outcome},
+    SignedPreKeyAge,
+    outcome::{Bundle, OneTimePreKeyResult, Outcome},
 };
 use oncekey_storage::metrics::{Counter, Histogram, MICROSECONDS};
 use oncekey_types::PreKeyKind;
@@ -117,20 +117,13 @@ impl ShardMetrics {
     }
 
     /// Counts the outcomes of an entry that this node proposed.
-    pub(crate) fn applied(&self, outcomes: &[Outcome], observations: &[Observation]) {
+    pub(crate) fn applied(&self, outcomes: &[Outcome], ages: &[SignedPreKeyAge]) {
         self.node.entry_commands.record(u64::try_from(outcomes.len()).unwrap_or(u64::MAX));
 
-        for seen in observations {
-            match *seen {
-                Observation::Pool { kind, left } => {
-                    self.node.pool_sizes[position(kind)].record(left.into());
-                }
-                Observation::SignedPreKey { age_s, is_expired } => {
-                    self.node.signed_prekey_ages.record(age_s);
-                    if is_expired {
-                        self.node.signed_prekeys_expired.increment();
-                    }
-                }
+        for age in ages {
+            self.node.signed_prekey_ages.record(age.age_s);
+            if age.is_expired {
+                self.node.signed_prekeys_expired.increment();
             }
         }
 
@@ -141,14 +134,24 @@ impl ShardMetrics {
                 continue;
             }
 
-            let all = fetched.bundles.iter().flat_map(|bundle| &bundle.one_time_prekeys);
-            for (kind, one_time) in all {
-                let counts = &self.one_time_prekeys[position(*kind)];
-                match one_time {
-                    OneTimePreKeyResult::Issued(_) => counts.issued.increment(),
-                    OneTimePreKeyResult::Exhausted => counts.exhausted.increment(),
-                    OneTimePreKeyResult::Withheld => counts.withheld.increment(),
-                }
+            for bundle in &fetched.bundles {
+                self.count_prekeys(bundle);
+            }
+        }
+    }
+
+    fn count_prekeys(&self, bundle: &Bundle) {
+        for (kind, result) in &bundle.one_time_prekeys {
+            // Backends ask every device for the same kinds. It is no shortage if an app has no
+            // use for one of them, as an app without Kyber.
+            let Some(left) = bundle.keys_left(*kind) else { continue };
+            self.node.pool_sizes[position(*kind)].record(left.into());
+
+            let counts = &self.one_time_prekeys[position(*kind)];
+            match result {
+                OneTimePreKeyResult::Issued(_) => counts.issued.increment(),
+                OneTimePreKeyResult::Exhausted => counts.exhausted.increment(),
+                OneTimePreKeyResult::Withheld => counts.withheld.increment(),
             }
         }
     }

@@ -47,8 +47,13 @@ use crate::{
 };
 
 /// The headers that identify the sender of a request.
-const IDENTIFYING_HEADERS: [&str; 4] =
-    ["authorization", header::SIGNATURE_INPUT, header::ON_BEHALF_OF, header::CALLER];
+const IDENTIFYING_HEADERS: [&str; 5] = [
+    "authorization",
+    header::SIGNATURE_INPUT,
+    header::ON_BEHALF_OF,
+    header::ON_BEHALF_OF_DEVICE,
+    header::CALLER,
+];
 
 pub(crate) struct AccessKeys {
     node: Node,
@@ -124,7 +129,7 @@ impl AccessKeys {
         self.accepted.increment();
         head.extensions.insert(Caller::Anonymous(hash));
         let caller = Some(self.holders.of(&hash));
-        Ok(RequestBudgets { caller, address: client.anonymous(), token_left: None })
+        Ok(RequestBudgets { caller, address: client.anonymous(), ..RequestBudgets::default() })
     }
 
     /// Counts a concurrent anonymous request. Anonymous requests may use only half of the node's

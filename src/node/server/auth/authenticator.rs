@@ -8,13 +8,13 @@ use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_api::{Code, Problem, header, keys::PublishKeys};
 use oncekey_raft::Node;
 use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
-use oncekey_types::{ByteString, CallerId, UserId, limits};
+use oncekey_types::{ByteString, CallerId, limits};
 
 use super::{
     backends::{Backends, has_backend_key},
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RemovePermission, ReportPermission,
+        ErasePermission, KeysPermission, RemovePermission, ReportPermission, backend_for,
     },
     tokens::{KeysError, KeysFailure},
     verifier::Verifier,
@@ -197,10 +197,7 @@ impl Authenticator {
 /// operators, and for a node without authentication.
 pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
     let caller = || {
-        let represented = on_behalf_of(head)?;
-        let named =
-            represented.as_ref().map(UserId::as_str).or(single_header(head, header::CALLER)?);
-        let caller = CallerId::new(named.unwrap_or("anonymous"));
+        let caller = CallerId::new(single_header(head, header::CALLER)?.unwrap_or("anonymous"));
         caller.map_err(|error| {
             Problem::new(Code::MalformedHeader, format!("{} {error}", header::CALLER))
         })
@@ -208,7 +205,10 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
 
     match action {
         Action::Read => {
-            let caller = Caller::Identified(caller()?);
+            let caller = match on_behalf_of(head)? {
+                Some(sender) => backend_for(&sender)?,
+                None => Caller::Identified(caller()?),
+            };
             head.extensions.insert(caller);
         }
         Action::Report => {

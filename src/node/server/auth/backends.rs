@@ -17,11 +17,14 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     permission::{
-        Action, Authenticated, ErasePermission, KeysPermission, RemovePermission, caller_of,
+        Action, Authenticated, ErasePermission, KeysPermission, RemovePermission, backend_for,
     },
     tokens::{BudgetOwner, bearer_token},
 };
-use crate::{http::extract::on_behalf_of, limits::rate_limit::Budgets};
+use crate::{
+    http::extract::{Sender, on_behalf_of},
+    limits::rate_limit::Budgets,
+};
 
 pub(crate) struct Backends {
     pub(super) key_hashes: Vec<[u8; 32]>,
@@ -50,10 +53,10 @@ impl Backends {
             // and a fetch through the backend can be retried with the user's token, or the other
             // way round.
             Action::Read => {
-                let user = on_behalf_of(head)?;
-                let caller = user.as_ref().map_or(Ok(Caller::Backend), caller_of)?;
+                let sender = on_behalf_of(head)?;
+                let caller = sender.as_ref().map_or(Ok(Caller::Backend(None)), backend_for)?;
                 head.extensions.insert(caller);
-                budget = user.map(|user| self.budgets.of(&BudgetOwner::User(user)));
+                budget = sender.map(|sender| self.budgets.of(&budget_owner(sender)));
             }
             Action::Keys(user, device) => {
                 head.extensions.insert(KeysPermission::unsigned(user, device));
@@ -91,5 +94,14 @@ impl Backends {
             return Err(Problem::new(Code::TokenInvalid, detail));
         }
         Ok(())
+    }
+}
+
+/// A device that the backend names has the budget of that device's tokens, so that each device of a
+/// user can write to a large group.
+fn budget_owner(Sender { user, device }: Sender) -> BudgetOwner {
+    match device {
+        Some(device) => BudgetOwner::DeviceToken(user, device),
+        None => BudgetOwner::User(user),
     }
 }

@@ -215,7 +215,7 @@ impl Screening {
         RequestBudgets {
             caller: Some(self.replays.of(&(first.owner, sender))),
             address,
-            token_left: None,
+            ..RequestBudgets::default()
         }
     }
 

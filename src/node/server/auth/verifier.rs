@@ -159,10 +159,11 @@ impl Verifier {
     async fn authorize_read(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let Bearer { identity, budget } = self.bearer(head).await?;
 
-        // Refuse this header rather than ignore it. Otherwise a service that fetches for many users
+        // Refuse these headers rather than ignore them. Otherwise a service that fetches for many users
         // with one token would not notice that they all count as one caller, whose idempotency keys
         // can collide.
-        if head.headers.contains_key(header::ON_BEHALF_OF) {
+        let names = [header::ON_BEHALF_OF, header::ON_BEHALF_OF_DEVICE];
+        if names.into_iter().any(|name| head.headers.contains_key(name)) {
             let detail = "only a backend acts on behalf of a user; send a backend key";
             return Err(Problem::new(Code::ScopeMissing, detail));
         }

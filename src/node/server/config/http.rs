@@ -17,6 +17,9 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 const BURST_MIN_UNITS: u32 = 2000;
 /// At a high rate, the burst is this many seconds of it.
 const BURST_S: u32 = 10;
+/// An address may save up for much longer, because the people behind it often act together. A class
+/// that installs an app publishes 230 KiB for each phone within a minute.
+const ADDRESS_BURST_S: u32 = 300;
 
 /// The limits and timeouts of the listeners.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +50,12 @@ impl UnitRate {
     /// client.
     pub(crate) fn small(self) -> Self {
         Self { per_s: self.per_s.div_ceil(4), burst: self.burst.div_ceil(4) }
+    }
+
+    /// Returns this rate without the long burst of an address, which only honest crowds need.
+    pub(crate) fn with_short_burst(self) -> Self {
+        let burst = self.per_s.saturating_mul(BURST_S).max(BURST_MIN_UNITS);
+        Self { burst: burst.min(self.burst), ..self }
     }
 }
 
@@ -99,7 +108,7 @@ impl Http {
             fetch_timeout: duration(&http.fetch_timeout_ms)?,
             write_timeout: duration(&http.write_timeout_ms)?,
             concurrency_max: http.concurrency_max.within(concurrency_range)?,
-            caller_units: units(&http.caller_units_per_s)?,
+            caller_units: units(&http.caller_units_per_s, BURST_S)?,
             connections_max: http.connections_max.within(1..=1_000_000)?,
             drain_timeout: duration(&http.drain_timeout_ms)?,
         })
@@ -110,7 +119,7 @@ impl AddressLimits {
     pub(super) fn read(settings: &Settings) -> Result<Self, Error> {
         gather!(Self {
             connections_max: settings.http.address_connections_max.within(1..=1_000_000)?,
-            units: units(&settings.http.address_units_per_s)?,
+            units: units(&settings.http.address_units_per_s, ADDRESS_BURST_S)?,
             exempt: networks(&settings.http.exempt_addresses)?,
             trusted_proxies: networks(&settings.http.trusted_proxies)?,
             forwarded_header: forwarded_header(settings)?,
@@ -134,9 +143,9 @@ fn forwarded_header(settings: &Settings) -> Result<ForwardedHeader, Error> {
     Ok(header)
 }
 
-fn units(per_s: &Setting<u32>) -> Result<UnitRate, Error> {
+fn units(per_s: &Setting<u32>, burst_s: u32) -> Result<UnitRate, Error> {
     let per_s = per_s.within(0..=1_000_000)?;
-    Ok(UnitRate { per_s, burst: (per_s * BURST_S).max(BURST_MIN_UNITS) })
+    Ok(UnitRate { per_s, burst: (per_s * burst_s).max(BURST_MIN_UNITS) })
 }
 
 /// Reads a list of networks and single addresses.

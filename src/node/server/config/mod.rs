@@ -240,7 +240,6 @@ fn policy(settings: &Settings) -> Result<Policy, Error> {
     gather!(Policy {
         retry_window_ms: policy.retry_window_ms.within(1000..=DAY_MS)?,
         per_caller: bucket(&policy.per_caller_capacity, 60 * MINUTE_MS)?,
-        per_target: bucket(&policy.per_target_capacity, 100 * MINUTE_MS)?,
         account_key_reset_wait_ms: policy.account_key_reset_wait_ms.within(0..=400 * DAY_MS)?,
         device_expiry_ms: policy.device_expiry_ms.within(0..=4000 * DAY_MS)?,
     })

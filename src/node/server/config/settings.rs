@@ -146,13 +146,10 @@ settings! {
         /// gets the same prekeys. Keep it above five minutes, because a rate-limited caller may
         /// have to wait that long.
         retry_window_ms: u64 = 600_000,
-        /// How many times one caller may fetch one user in a burst before one-time prekeys are
+        /// How many times one caller may fetch one device in a burst before one-time prekeys are
         /// withheld. A caller regains this many fetches per hour. Five fetches of KeyPackages count
-        /// as one. 0: no limit.
+        /// as one, and so do sixteen with an access key. 0: no limit, and no pool is rationed.
         per_caller_capacity: u32 = 6,
-        /// How many times all callers together may fetch one user in a burst before one-time
-        /// prekeys are withheld. They regain this many fetches in 100 minutes. 0: no limit.
-        per_target_capacity: u32 = 200,
         /// Waiting period of an account key reset, during which the user's other devices can object
         /// to it.
         account_key_reset_wait_ms: u64 = 259_200_000,
@@ -239,9 +236,9 @@ settings! {
         /// Maximum number of concurrent requests; a fetch counts once for each user. Further
         /// requests get a 503 with Retry-After.
         concurrency_max: usize = 1024,
-        /// Rate limit of one user with a token, and of one device, in units per second;
-        /// http.address_units_per_s defines units and bursts. Replays of signed requests have a
-        /// separate limit of a quarter of this rate. 0: no limit.
+        /// Rate limit of one user with a token, and of one device, in units per second, with bursts
+        /// of ten times as many and at least 2000; http.address_units_per_s defines units. Replays
+        /// of signed requests have a separate limit of a quarter of this rate. 0: no limit.
         caller_units_per_s: u32 = 20,
         /// Maximum number of open connections, half of which may be event streams. At the limit, a
         /// new connection evicts an idle one, or waits if there is none. The node lowers the limit
@@ -250,11 +247,11 @@ settings! {
         /// Maximum number of open connections from one client address. At the limit, a new
         /// connection evicts an idle one.
         address_connections_max: usize = 1024,
-        /// Rate limit of one client address, in units per second, with bursts of ten times as many
+        /// Rate limit of one client address, in units per second, with bursts of 300 times as many
         /// and at least 2000. A request costs one unit, and one more for each further user that it
         /// fetches, each signature to check, each KiB of its body and each 4 KiB of its response.
-        /// Unauthenticated requests have a separate limit of a quarter of this rate, and so do
-        /// anonymous ones. An IPv6 address counts by its first 64 bits. 0: no limit.
+        /// Unauthenticated requests have a separate limit of a quarter of this rate, with short bursts,
+        /// and anonymous ones have another. An IPv6 address counts by its first 64 bits. 0: no limit.
         address_units_per_s: u32 = 200,
         /// Addresses and networks that are exempt from http.address_units_per_s and
         /// http.address_connections_max, such as witnesses. Requests with a backend key are always

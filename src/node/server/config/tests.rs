@@ -41,13 +41,13 @@ fn a_short_file_is_enough() {
 #[test]
 fn one_setting_scales_both_the_burst_and_the_rate_of_a_limit() {
     let default = load(FILE, &[], &[]).unwrap();
-    assert_eq!(default.addresses.units, UnitRate { per_s: 200, burst: 2000 });
+    assert_eq!(default.addresses.units, UnitRate { per_s: 200, burst: 60_000 });
     assert_eq!(default.http.caller_units, UnitRate { per_s: 20, burst: 2000 });
 
-    let flags = [("http.address_units_per_s", "400"), ("policy.per_target_capacity", "400")];
+    let flags = [("http.address_units_per_s", "400"), ("policy.per_caller_capacity", "12")];
     let doubled = load(FILE, &[], &flags).unwrap();
-    assert_eq!(doubled.addresses.units, UnitRate { per_s: 400, burst: 4000 });
-    assert_eq!(doubled.node.policy.per_target, BucketPolicy { capacity: 400, refill_ms: 15_000 });
+    assert_eq!(doubled.addresses.units, UnitRate { per_s: 400, burst: 120_000 });
+    assert_eq!(doubled.node.policy.per_caller, BucketPolicy { capacity: 12, refill_ms: 300_000 });
 }
 
 #[test]
@@ -57,8 +57,8 @@ fn a_flag_precedes_the_environment_and_that_the_file() {
     let timing = load(&file, &env, &[("raft.heartbeat_ms", "70")]).unwrap().node.timing;
     assert_eq!(timing, Timing::new(70, 900));
 
-    let alike = load(&file, &env, &[("policy.per_target_capacity", "7")]).unwrap().node;
-    let shared = ["raft.heartbeat_ms", "raft.node_timeout_ms", "policy.per_target_capacity"];
+    let alike = load(&file, &env, &[("policy.per_caller_capacity", "7")]).unwrap().node;
+    let shared = ["raft.heartbeat_ms", "raft.node_timeout_ms", "policy.per_caller_capacity"];
     assert_eq!(shared.map(|key| &alike.shared_settings[key]), ["40", "900", "7"]);
 
     let env = [("ONCEKEY_CLUSTER_JOIN", r#"["a:7080", "b:7080"]"#)];
@@ -153,7 +153,6 @@ fn all_faults_are_reported_at_once_and_each_only_once() {
         ("raft.heartbeat_ms", "\"fast\""),
         ("raft.node_timeout_ms", "1"),
         ("policy.per_caller_capacity", "-1"),
-        ("policy.per_target_capacity", "-1"),
         ("tls.public_certificate", "x.pem"),
         ("tls.reload_interval_ms", "0"),
         ("listen.admin", "0.0.0.0:9080"),

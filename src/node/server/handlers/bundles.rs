@@ -29,7 +29,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, UserId, limits};
+use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, limits};
 
 use super::many;
 use crate::{
@@ -55,7 +55,7 @@ pub(crate) async fn fetch(
 
     let fetch = command::Fetch {
         user,
-        devices: body.devices,
+        devices: body.devices.map(sorted),
         kinds: sorted_kinds(body.kinds)?,
         caller,
         idempotency_key,
@@ -90,7 +90,7 @@ pub(crate) async fn fetch_many(
             idempotency_key: idempotency_key.clone(),
             is_one_of_many: true,
             user: wanted.user.clone(),
-            devices: wanted.devices,
+            devices: wanted.devices.map(sorted),
             kinds: kinds.clone(),
             caller: caller.clone(),
             require_one_time_prekey: body.require_opk,
@@ -138,15 +138,14 @@ fn encode_many(results: Vec<UserResult>, max_bytes: usize) -> serde_json::Result
 /// even if the fetch fails, because error responses also tell the client which shard was asked.
 async fn fetch_user(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Problem>) {
     let deadline = app.fetch_deadline();
-    let user = fetch.user.clone();
     let (route, outcome) = match app.node.fetch(fetch.clone(), deadline).await {
-        Ok(committed) => from_commit(app, user, committed),
+        Ok(committed) => from_commit(app, fetch, committed),
         Err(error @ SubmitError::NoQuorum { .. }) => {
             // The fallback is rare. Without the box, it would enlarge the future of every fetch.
             Box::pin(from_replica(app, fetch, &error)).await
         }
         Err(error) => {
-            let route = app.route(app.node.shard_of(&user), None, None);
+            let route = app.route(app.node.shard_of(&fetch.user), None, None);
             (route, Err(unanswered(&error)))
         }
     };
@@ -169,12 +168,17 @@ async fn fetch_user(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched,
 }
 
 /// Converts the outcome of a committed fetch to the API's bundles or error.
-fn from_commit(app: &App, user: UserId, committed: Committed) -> (Route, Result<Fetched, Problem>) {
+fn from_commit(
+    app: &App,
+    fetch: command::Fetch,
+    committed: Committed,
+) -> (Route, Result<Fetched, Problem>) {
     let Committed { outcome, shard, index, leader, .. } = committed;
     let (index, outcome) = match outcome {
         // For a retry, `fetched.index` is the log index of the original fetch, not of this entry.
         Outcome::Fetched(fetched) => {
-            (fetched.index, Ok(convert::fetched(user, fetched, app.now().to_seconds())))
+            let now = app.now().to_seconds();
+            (fetched.index, Ok(convert::fetched(fetch.user, fetched, &fetch.caller, now)))
         }
         Outcome::Refused(refusal) => (index, Err(refusal.into())),
         _ => (index, Err(internal())),
@@ -253,21 +257,24 @@ fn check_users(body: &FetchMany) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Checks the number of requested prekey kinds, and returns them as the state machine expects them:
-/// in ascending order, without duplicates.
-fn sorted_kinds(mut kinds: Vec<PreKeyKind>) -> Result<Vec<PreKeyKind>, Problem> {
+/// Checks the number of requested prekey kinds, and returns them [`sorted`].
+fn sorted_kinds(kinds: Vec<PreKeyKind>) -> Result<Vec<PreKeyKind>, Problem> {
     const MAX: usize = limits::PREKEY_KINDS_MAX;
     if kinds.len() > MAX {
         let detail = format!("{} kinds, but at most {MAX} are allowed", kinds.len());
         return Err(over_limit("/kinds", MAX, detail));
     }
-
-    kinds.sort_unstable();
-    kinds.dedup();
-    Ok(kinds)
+    Ok(sorted(kinds))
 }
 
-/// Checks the length and order of a list of requested devices. `pointer` is the JSON pointer to the
+/// Returns a list as the state machine expects it: in ascending order, without duplicates.
+fn sorted<T: Ord>(mut list: Vec<T>) -> Vec<T> {
+    list.sort_unstable();
+    list.dedup();
+    list
+}
+
+/// Checks the length of a list of requested devices. `pointer` is the JSON pointer to the
 /// list, for the error.
 fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Problem> {
     const MAX: usize = limits::DEVICES_PER_USER_MAX;
@@ -278,9 +285,6 @@ fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Prob
         let detail = format!("{number} devices, but 1 to {MAX} are allowed");
         return Err(over_limit(pointer, MAX, detail));
     }
-    if !devices.is_sorted_by(|a, b| a < b) {
-        return Err(over_limit(pointer, MAX, "the devices are not in ascending order"));
-    }
     Ok(())
 }
 
@@ -288,7 +292,7 @@ fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Prob
 mod tests {
     use oncekey_api::bundle::{Bundle, FetchedMany};
     use oncekey_types::{
-        RegistrationId, ShardId,
+        RegistrationId, ShardId, UserId,
         key::{IdentityKey, IdentityKind},
     };
 
@@ -299,7 +303,7 @@ mod tests {
         let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
         let bundle = Bundle {
             device: DeviceId(1),
-            registration: RegistrationId(1),
+            installation: RegistrationId(1),
             registration_id: None,
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: vec![7; bytes].into() },
             signed_prekey: None,

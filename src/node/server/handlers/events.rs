@@ -24,7 +24,7 @@ use oncekey_api::event::{EVENT_STREAM, Event, KEEP_ALIVE};
 use oncekey_raft::Watch;
 use oncekey_state_machine::{
     outcome::{self, DeviceSummary, PoolSummary},
-    query::{Query, QueryResult},
+    query::{Listing, Query, QueryResult},
 };
 use oncekey_types::{PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -60,8 +60,12 @@ pub(crate) async fn events(
 
     // Check that the device is registered. The read is linearizable, because this node's replica
     // may not know a device that has just registered.
-    let query =
-        Query::Summary { user: user.clone(), device, now: app.now().to_seconds(), with_ids: false };
+    let query = Query::Summary {
+        user: user.clone(),
+        device,
+        now: app.now().to_seconds(),
+        list: Listing::NOTHING,
+    };
     let read = app.node.query(&query, app.write_deadline()).await?;
     let current = match read.answer {
         QueryResult::Summary(Some(summary)) => summary.registration,
@@ -260,6 +264,7 @@ mod tests {
             registration_id: None,
             pools,
             signed_prekey: None,
+            reusable_keys: None,
             signed_prekey_accepted: TimestampMs(1000),
             device_list_seq: None,
             access_key: None,

@@ -18,7 +18,7 @@ use crate::{
     app::App,
     auth::{KeysPermission, StoredRegistration},
     http::{
-        extract::{buffered, parse_json},
+        extract::{buffered, listing, parse_json},
         reply::{Rejection, Routed, at, internal, unknown_device},
     },
     keys::publish::{self, Author, Work},
@@ -135,7 +135,7 @@ fn is_refusal(code: Code) -> bool {
 fn explain(mut problem: Problem) -> Problem {
     if problem.code == Code::UnknownDevice && problem.extensions.last_write.is_none() {
         problem.detail = "the device is not registered; to register it, publish its identity_key \
-                          together with a signed prekey or a KeyPackage"
+                          together with a signed prekey, a KeyPackage or any opaque prekey"
             .to_owned();
     }
     problem
@@ -148,8 +148,8 @@ pub(crate) async fn count(
     uri: Uri,
 ) -> Result<Routed<keys::KeyCounts>, Rejection> {
     let now = app.now();
-    let with_ids = uri.query() == Some(keys::WITH_IDS);
-    let query = Query::Summary { user, device, now: now.to_seconds(), with_ids };
+    let list = listing(&uri)?;
+    let query = Query::Summary { user, device, now: now.to_seconds(), list };
     let Routed(route, answer) = app.read(&query).await?;
 
     let QueryResult::Summary(summary) = answer else { return Err(internal().into()) };

@@ -44,7 +44,7 @@ pub(crate) async fn user(
     Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
     let access_key = match caller {
-        Caller::Identified(_) | Caller::Backend => None,
+        Caller::Identified(_) | Caller::Backend(_) => None,
         Caller::Anonymous(hash) => Some(hash),
     };
     read(&app, &params.get("user")?, access_key).await

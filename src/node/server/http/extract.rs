@@ -8,8 +8,14 @@ use axum::{
     http::{HeaderMap, HeaderName, Uri, header, request::Parts},
 };
 use http_body_util::BodyExt as _;
-use oncekey_api::{Code, Problem, header as names, keys::WITH_IDS, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{IdempotencyKey, TimestampMs, UserId};
+use oncekey_api::{
+    Code, Problem, header as names,
+    keys::{LIST_IDS, LIST_REUSABLE_KEYS},
+    path,
+    user::REFUSE_UNKNOWN,
+};
+use oncekey_state_machine::query::Listing;
+use oncekey_types::{DeviceId, IdempotencyKey, TimestampMs, UserId};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -81,7 +87,7 @@ pub(crate) enum QueryParams {
     Time,
     /// `user` and `device`.
     Device,
-    /// `list=ids`.
+    /// `list`, of a count.
     Count,
     /// `sender`, a user.
     Sender,
@@ -103,7 +109,7 @@ impl QueryParams {
             }
             Self::Time => removal_time(uri).map(drop),
             Self::Sender => sender(uri).map(drop),
-            Self::Count => check_optional(uri, WITH_IDS),
+            Self::Count => listing(uri).map(drop),
             Self::Erasure => check_optional(uri, REFUSE_UNKNOWN),
             _ => Ok(()),
         }
@@ -116,6 +122,28 @@ fn check_optional(uri: &Uri, supported: &str) -> Result<(), Problem> {
         return Ok(());
     }
     Err(Problem::new(Code::MalformedQuery, format!("the only supported query is {supported}")))
+}
+
+/// What a count should list, by its query `list=…`. The items are separated by commas.
+pub(crate) fn listing(uri: &Uri) -> Result<Listing, Problem> {
+    let mut listing = Listing::NOTHING;
+    let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(listing) };
+
+    let malformed = || {
+        let detail = format!("expected ?list= with {LIST_IDS}, {LIST_REUSABLE_KEYS} or both");
+        Problem::new(Code::MalformedQuery, detail)
+    };
+    // Many libraries percent-encode the comma.
+    let items = query.strip_prefix("list=").ok_or_else(malformed)?;
+    let items = items.replace("%2C", ",").replace("%2c", ",");
+    for item in items.split(',') {
+        match item {
+            LIST_IDS => listing.ids = true,
+            LIST_REUSABLE_KEYS => listing.reusable_keys = true,
+            _ => return Err(malformed()),
+        }
+    }
+    Ok(listing)
 }
 
 /// The user whom the query names, as `sender=…`.
@@ -163,14 +191,31 @@ pub(crate) fn single_header<'a>(
     value.to_str().map(Some).map_err(|_| malformed("is not visible ASCII"))
 }
 
-/// Parses the optional header `Oncekey-On-Behalf-Of`, in which a backend names a user.
-pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<UserId>, Problem> {
-    let Some(value) = single_header(head, names::ON_BEHALF_OF)? else { return Ok(None) };
-    let user = oncekey_api::path::user_of_segment(value).filter(|user| is_nfc(user.as_str()));
-    user.map(Some).ok_or_else(|| {
-        let detail = "is not the name of a user in NFC, percent-encoded as in a path";
-        Problem::new(Code::MalformedHeader, format!("{} {detail}", names::ON_BEHALF_OF))
-    })
+/// The user for whom a backend makes a request, and perhaps the device of that user.
+pub(crate) struct Sender {
+    pub(crate) user: UserId,
+    pub(crate) device: Option<DeviceId>,
+}
+
+/// Parses the optional headers `Oncekey-On-Behalf-Of` and `Oncekey-On-Behalf-Of-Device`.
+pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<Sender>, Problem> {
+    use names::{ON_BEHALF_OF, ON_BEHALF_OF_DEVICE};
+    let malformed = |name, why| Problem::new(Code::MalformedHeader, format!("{name} {why}"));
+
+    let device = single_header(head, ON_BEHALF_OF_DEVICE)?.map(str::parse).transpose();
+    let device = device.map_err(|_| malformed(ON_BEHALF_OF_DEVICE, "is not the id of a device"))?;
+
+    let Some(value) = single_header(head, ON_BEHALF_OF)? else {
+        return match device {
+            Some(_) => Err(malformed(ON_BEHALF_OF, "is missing; name the user of the device")),
+            None => Ok(None),
+        };
+    };
+    let user = path::user_of_segment(value).filter(|user| is_nfc(user.as_str()));
+    let user = user.ok_or_else(|| {
+        malformed(ON_BEHALF_OF, "is not the name of a user in NFC, percent-encoded as in a path")
+    })?;
+    Ok(Some(Sender { user, device: device.map(DeviceId) }))
 }
 
 /// The header `Idempotency-Key`, by which a retry is recognized.

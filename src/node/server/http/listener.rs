@@ -36,6 +36,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{
     http::{
+        buffers::BoundedStream,
         proxy_protocol,
         request_body::RequestBody,
         timeouts::{RequestCount, TimedStream, Timeouts},
@@ -51,11 +52,6 @@ use crate::{
 /// The pause after an accept has failed, which mostly means that the process has no file
 /// descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// The size of the kernel's send and receive buffers for a client's connection. Linux allocates
-/// twice this amount. With the default size, a client that floods the node or does not read could
-/// tie up megabytes.
-pub(crate) const BUFFER_BYTES: u32 = 32 * 1024;
 
 /// The settings of one listener: for clients, for operators, or of a witness.
 pub(crate) struct HttpListener {
@@ -187,6 +183,7 @@ impl HttpListener {
         let is_proxy = self.addresses.as_deref().is_some_and(|all| all.is_proxy(from.ip()));
         // A proxy's connection carries the requests of many clients, so protect it from eviction.
         let _in_use = is_proxy.then(|| connection.begin());
+        let stream = BoundedStream::new(stream, Arc::clone(&connection));
         let mut client = ClientAddress::new(from, Some(connection));
 
         let Some(tls) = &self.tls else { return self.serve_stream(stream, client, stop).await };
@@ -302,6 +299,9 @@ where
         let mut request = request.map(RequestBody::new);
         request.extensions_mut().insert(client.clone());
         requests.begun_or_ended();
+        if let Some(connection) = &client.connection {
+            connection.note_unpaid();
+        }
 
         let body = request.body().clone();
         let requests = requests.clone();

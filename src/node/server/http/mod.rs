@@ -6,6 +6,7 @@
 //! call the node, and [`proxy_protocol`] reads the client's address from a TCP load balancer. The
 //! [`client`] calls other servers. The witness uses these modules, too.
 
+mod buffers;
 pub(crate) mod client;
 pub(crate) mod cors;
 pub(crate) mod extract;

@@ -107,8 +107,7 @@ fn the_prekeys_of_libsignal_are_verified_by_the_same_rules() {
         let pool = PoolKeys {
             kind: PreKeyKind::MlKem1024,
             one_time_prekeys: vec![prekey(1, Case::Valid), prekey(2, case)],
-            last_resort: None,
-            replace: false,
+            ..PoolKeys::default()
         };
 
         let problem = libsignal::pool(&identity, pool).err();

@@ -67,7 +67,7 @@ pub(super) fn pool(identity: &IdentityPublic, given: PoolKeys) -> Result<PoolUpl
             "an identity key of libsignal cannot sign KeyPackages; register another device for MLS";
         return Err(invalid_key("/kind", detail));
     }
-    check_ids(&given)?;
+    check_ids(&given.one_time_prekeys, given.last_resort.as_ref())?;
 
     let mut one_time_prekeys = Vec::new();
     for (position, prekey) in given.one_time_prekeys.into_iter().enumerate() {
@@ -85,6 +85,7 @@ pub(super) fn pool(identity: &IdentityPublic, given: PoolKeys) -> Result<PoolUpl
     Ok(PoolUpload {
         kind,
         replace: given.replace,
+        rationed: given.rationed,
         one_time_prekeys,
         expires: Vec::new(),
         last_resort,

@@ -46,7 +46,8 @@ impl Expected<'_> {
             return Err(invalid_key("/kind", ONLY_KEY_PACKAGES));
         };
 
-        let mut pool = PoolUpload { kind, replace: given.replace, ..PoolUpload::default() };
+        let PoolKeys { replace, rationed, .. } = given;
+        let mut pool = PoolUpload { kind, replace, rationed, ..PoolUpload::default() };
         for (position, prekey) in given.one_time_prekeys.into_iter().enumerate() {
             let checked = self.check(prekey, suite, Usage::OneTime);
             let Checked { prekey, expires } = within(prekey_pointer(position), checked)?;

@@ -50,7 +50,8 @@ pub(super) fn signed_prekey(
     }
 
     let undated = || {
-        let detail = "the signed prekey needs `created` and `expires`, as they were signed";
+        let detail = "the signed prekey needs `created` and `expires`, as they were signed; for \
+                      the keys of another library, set the identity key's kind to `opaque`";
         Problem::with(Code::InvalidBody, detail, at("/signed_prekey"))
     };
     let created = given.created.ok_or_else(undated)?;
@@ -97,13 +98,13 @@ fn kem_prekey(
         signature: signature("/signature", &given.signature.0)?.into(),
     };
     verify("/signature", parsed.verify(&owner.identity, &owner.address))?;
-    Ok(key::KemPreKey { id: None, key: given.key, signature: given.signature })
+    Ok(key::KemPreKey { key: given.key, signature: given.signature })
 }
 
 /// Checks the one-time prekeys of a pool. [`signed_prekey`] has taken its last-resort prekey.
 pub(super) fn pool(owner: &Owner, given: PoolKeys) -> Result<PoolUpload, Problem> {
-    check_ids(&given)?;
-    let PoolKeys { kind, one_time_prekeys: given, last_resort, replace } = given;
+    check_ids(&given.one_time_prekeys, given.last_resort.as_ref())?;
+    let PoolKeys { kind, one_time_prekeys: given, last_resort, replace, rationed } = given;
     if kind.is_key_package() {
         let detail = "a publish cannot have KeyPackages beside prekeys in Oncekey's format; \
                       register another device for MLS";
@@ -134,7 +135,7 @@ pub(super) fn pool(owner: &Owner, given: PoolKeys) -> Result<PoolUpload, Problem
         }
         one_time_prekeys.push(prekey);
     }
-    Ok(PoolUpload { kind, replace, one_time_prekeys, ..PoolUpload::default() })
+    Ok(PoolUpload { kind, replace, rationed, one_time_prekeys, ..PoolUpload::default() })
 }
 
 fn check_id(id: u32) -> Result<(), Problem> {

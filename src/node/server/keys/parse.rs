@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use oncekey_api::{
-    Code, Problem,
-    keys::{PoolKeys, PreKey},
-};
+use oncekey_api::{Code, Problem, keys::PreKey};
 use oncekey_types::{OneTimePreKeyId, key, plural};
 use oncekey_x3dh::keys::{KeyError, Signature};
 
@@ -47,10 +44,10 @@ pub(super) fn verify<T, E>(pointer: &str, verified: Result<T, E>) -> Result<T, P
 
 /// Refuses two different keys with the same id. A device stores only one private key for each id
 /// and kind, so it could not decrypt messages that use the other key.
-pub(super) fn check_ids(pool: &PoolKeys) -> Result<(), Problem> {
+pub(super) fn check_ids(one_time: &[PreKey], last_resort: Option<&PreKey>) -> Result<(), Problem> {
     let mut keys: BTreeMap<_, _> =
-        pool.last_resort.iter().map(|prekey| (prekey.id, &prekey.key)).collect();
-    for (position, prekey) in pool.one_time_prekeys.iter().enumerate() {
+        last_resort.iter().map(|prekey| (prekey.id, &prekey.key)).collect();
+    for (position, prekey) in one_time.iter().enumerate() {
         let earlier = keys.insert(prekey.id, &prekey.key);
         if let Some(id) = prekey.id
             && earlier.is_some_and(|earlier| *earlier != prekey.key)

@@ -1,7 +1,8 @@
 //! Checks the keys of a publish or an import, and makes its command.
 //!
-//! The identity key says which format the keys have. A `curve25519` key has libsignal's. Any other
-//! key has KeyPackages, except that an `ed25519` key may have prekeys in Oncekey's format instead.
+//! The identity key says which format the keys have. A `curve25519` key has libsignal's, and an
+//! `opaque` key has any. All other keys have KeyPackages, except that an `ed25519` key may have
+//! prekeys in Oncekey's format instead.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 
 use super::{
     check::{device_list, verify_authentication_key},
-    key_package, libsignal, mls, native,
+    key_package, libsignal, mls, native, opaque,
     parse::{invalid_key, valid_key, within},
     signature_key::SignatureKey,
 };
@@ -99,7 +100,14 @@ fn prekeys(
     mut pools: Vec<keys::PoolKeys>,
     now: UnixSeconds,
 ) -> Result<(Option<SignedPreKey>, Vec<PoolUpload>), Problem> {
-    if identity_key.kind.is_libsignal() {
+    if identity_key.kind == IdentityKind::Opaque {
+        opaque::identity(&identity_key.key)?;
+        let prekey =
+            within("/signed_prekey", signed_prekey.map(opaque::signed_prekey).transpose())?;
+        return Ok((prekey, check_pools(pools, opaque::pool)?));
+    }
+
+    if identity_key.kind == IdentityKind::Curve25519 {
         let identity = libsignal::identity(&identity_key.key)?;
         let prekey = signed_prekey.map(|given| libsignal::signed_prekey(&identity, given));
         let prekey = within("/signed_prekey", prekey.transpose())?;

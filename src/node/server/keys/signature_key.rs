@@ -53,7 +53,7 @@ impl SignatureKey {
             IdentityKind::MlDsa65 => Self::MlDsa65(ml_dsa_key(key).ok_or(length)?),
             IdentityKind::MlDsa87 => Self::MlDsa87(ml_dsa_key(key).ok_or(length)?),
             // No cipher suite of MLS signs with XEdDSA.
-            IdentityKind::Curve25519 | IdentityKind::Other => {
+            IdentityKind::Curve25519 | IdentityKind::Opaque | IdentityKind::Other => {
                 return Err(KeyError::Kind { kind: kind as u8 });
             }
         })
@@ -94,7 +94,7 @@ pub(super) fn lengths(kind: IdentityKind) -> &'static [usize] {
         IdentityKind::MlDsa44 => &[1312],
         IdentityKind::MlDsa65 => &[1952],
         IdentityKind::MlDsa87 => &[2592],
-        IdentityKind::Other => &[0],
+        IdentityKind::Opaque | IdentityKind::Other => &[0],
     }
 }
 

@@ -89,7 +89,7 @@ impl Addresses {
             unauthenticated: RateLimit::new(
                 "unauthenticated",
                 unauthenticated,
-                limits.units.small(),
+                limits.units.with_short_burst().small(),
             ),
             budgets: Cache::new(limits::ADDRESSES_MAX),
             limits,

@@ -81,6 +81,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Usage {
     is_authenticated: AtomicBool,
+    /// Whether the latest request was authenticated and admitted.
+    is_paid_for: AtomicBool,
     /// Whether the connection no longer counts for its address.
     is_exempt: AtomicBool,
     /// Authenticated requests in progress.
@@ -235,6 +237,19 @@ impl Connection {
         self.usage.close();
     }
 
+    /// Whether somebody answers for the bytes that flow now: a backend, a trusted proxy, or the
+    /// caller of the latest request, who pays for them.
+    pub(crate) fn is_paid_for(&self) -> bool {
+        self.usage.is_paid_for.load(Ordering::Relaxed)
+            || self.usage.is_exempt.load(Ordering::Relaxed)
+            || !self.usage.is_idle()
+    }
+
+    /// Notes that nobody pays for the current request, unless it [begins](Self::begin) afterwards.
+    pub(crate) fn note_unpaid(&self) {
+        self.usage.is_paid_for.store(false, Ordering::Relaxed);
+    }
+
     /// Stops counting the connection for its address. It still counts towards the total.
     pub(crate) fn exempt(&self) {
         if self.usage.is_exempt.swap(true, Ordering::Relaxed) {
@@ -254,6 +269,7 @@ impl Connection {
     /// returned guard is dropped.
     pub(crate) fn begin(self: &Arc<Self>) -> InUse {
         let was_idle = self.usage.active.fetch_add(1, Ordering::Relaxed) == 0;
+        self.usage.is_paid_for.store(true, Ordering::Relaxed);
 
         // The cheap load comes first, so that only a connection's first request needs the swap.
         let was_authenticated = self.usage.is_authenticated.load(Ordering::Relaxed)

@@ -259,6 +259,16 @@ fn fixed_parameter(query: &'static str) -> (&'static str, RefOr<Schema>) {
     (name, ObjectBuilder::new().schema_type(Type::String).enum_values(Some([value])).into())
 }
 
+/// The values of the parameter `list` of a count.
+fn listing_schema() -> RefOr<Schema> {
+    use oncekey_api::keys::{LIST_IDS, LIST_REUSABLE_KEYS};
+
+    let both = [LIST_IDS, LIST_REUSABLE_KEYS].join(",");
+    let reversed = [LIST_REUSABLE_KEYS, LIST_IDS].join(",");
+    let values = [LIST_IDS, LIST_REUSABLE_KEYS, &both, &reversed];
+    ObjectBuilder::new().schema_type(Type::String).enum_values(Some(values)).into()
+}
+
 /// Describes a JSON body by a reference to its schema, with an example if there is one.
 fn json(body: Schemas) -> Content {
     let name = body().into_iter().next().map(|(name, _)| name);
@@ -306,7 +316,7 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
             (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
         }
         QueryParams::Time => (Required::True, vec![("time", TimestampMs::schema())]),
-        QueryParams::Count => (Required::False, vec![fixed_parameter(oncekey_api::keys::WITH_IDS)]),
+        QueryParams::Count => (Required::False, vec![("list", listing_schema())]),
         QueryParams::State => (Required::False, vec![fixed_parameter(cluster::WITH_STATE)]),
         QueryParams::Erasure => (Required::False, vec![fixed_parameter(user::REFUSE_UNKNOWN)]),
         QueryParams::Sender => (Required::False, vec![("sender", UserId::schema())]),
@@ -331,6 +341,12 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
             "The user on whose behalf a backend makes the request, percent-encoded.".to_owned(),
         );
         parameters.push(user);
+
+        let name = header::ON_BEHALF_OF_DEVICE;
+        let mut device = parameter(name, ParameterIn::Header, Required::False, DeviceId::schema());
+        device.description =
+            Some("The device of that user, which then has its own limits.".to_owned());
+        parameters.push(device);
     }
     parameters
 }
@@ -511,7 +527,8 @@ mod tests {
         let page =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/http-api.md");
         let page = fs::read_to_string(page).unwrap();
-        let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` |"));
+        let (endpoints, _) = page.split_once("## Generate a client").unwrap();
+        let rows = endpoints.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` |"));
         let listed: BTreeSet<_> =
             rows.flat_map(|(cell, _)| cell.split("`, `")).map(str::to_owned).collect();
 

@@ -39,12 +39,7 @@ use self::{
 };
 use crate::{
     config::UnitRate,
-    http::{
-        client,
-        extract::read,
-        listener::{BUFFER_BYTES, HttpListener},
-        timeouts::Timeouts,
-    },
+    http::{client, extract::read, listener::HttpListener, timeouts::Timeouts},
     limits::{
         addresses::ClientAddress,
         connections::Connection,
@@ -112,7 +107,7 @@ impl Witness {
             warned: Throttle::default(),
         });
 
-        let listener = Tcp.bind(address, Some(BUFFER_BYTES)).await;
+        let listener = Tcp.bind(address).await;
         let listener = listener.map_err(|source| StartError::Listen { address, source })?;
         Ok(Self { listener, shared })
     }

@@ -80,7 +80,7 @@ pub struct Options {
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub pool: Option<PoolPlan>,
     /// How many one-time KEM prekeys the device keeps on the servers; 40 by default. With 0, it
-    /// neither publishes nor fetches any, and handshakes use the last-resort KEM prekey.
+    /// publishes none, and senders use its last-resort KEM prekey.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub one_time_kem_prekeys: Option<u32>,
     /// Whether a request is repeated with the token if the servers refuse a contact's access key.

@@ -7,7 +7,7 @@ use oncekey_state_machine::{
         AuthenticationKey, Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish, Token,
     },
     outcome::{DeviceSummary, Outcome, Refusal},
-    query::{Query, QueryResult},
+    query::{Listing, Query, QueryResult},
 };
 use oncekey_trust::protocol::wire;
 use oncekey_types::{
@@ -105,14 +105,15 @@ impl Inner {
     }
 
     pub(super) fn count(&self, owner: &Owner, query: &str) -> Body {
-        let summary = self.summary(owner, query == keys::WITH_IDS)?;
+        let summary = self.summary(owner, query.contains(keys::LIST_IDS))?;
         Ok(json(&convert::key_counts(summary, self.low_watermark, self.now())))
     }
 
     pub(super) fn summary(&self, owner: &Owner, with_ids: bool) -> Result<DeviceSummary, Problem> {
         let (user, device) = owner.clone();
         let now = self.now().to_seconds();
-        match self.ask(&Query::Summary { user, device, now, with_ids }) {
+        let list = Listing { ids: with_ids, reusable_keys: false };
+        match self.ask(&Query::Summary { user, device, now, list }) {
             QueryResult::Summary(Some(summary)) => Ok(summary),
             _ => Err(Refusal::UnknownDevice { device }.into()),
         }
@@ -136,16 +137,18 @@ fn authentication(owner: &Address, body: &keys::PublishKeys) -> Option<Authentic
 /// The signed prekey as it is stored, together with the last-resort KEM prekey.
 fn signed_prekey(given: keys::SignedPreKey, last_resort: Option<keys::PreKey>) -> SignedPreKey {
     let keys::SignedPreKey { id, key, signature, created, expires } = given;
-    let kem = last_resort.map(|kem| KemPreKey { id: None, key: kem.key, signature: kem.signature });
+    let kem = last_resort.map(|kem| KemPreKey { key: kem.key, signature: kem.signature });
     SignedPreKey { id, key, created, expires, signature, kem }
 }
 
-fn upload(keys::PoolKeys { kind, one_time_prekeys, replace, .. }: keys::PoolKeys) -> PoolUpload {
+fn upload(
+    keys::PoolKeys { kind, one_time_prekeys, replace, rationed, .. }: keys::PoolKeys,
+) -> PoolUpload {
     let with_id = |keys::PreKey { id, key, signature }| OneTimePreKey {
         id: OneTimePreKeyId(id.unwrap()),
         key,
         signature,
     };
     let one_time_prekeys = one_time_prekeys.into_iter().map(with_id).collect();
-    PoolUpload { kind, replace, one_time_prekeys, ..PoolUpload::default() }
+    PoolUpload { kind, replace, rationed, one_time_prekeys, ..PoolUpload::default() }
 }

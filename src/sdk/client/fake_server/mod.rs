@@ -367,7 +367,7 @@ impl Inner {
         self.index += 1;
         let is_stored = !(self.reissue && matches!(command, Command::Fetch(_)));
         let unlimited = BucketPolicy { capacity: 0, refill_ms: 0 };
-        let policy = Policy { per_caller: unlimited, per_target: unlimited, ..Policy::default() };
+        let policy = Policy { per_caller: unlimited, ..Policy::default() };
         let time = self.now();
         let commands = vec![command];
         let batch = Batch { time, wall: time, policy, version: Default::default(), commands };
@@ -423,13 +423,13 @@ impl Inner {
             user: user.clone(),
             devices,
             kinds,
-            caller,
+            caller: caller.clone(),
             idempotency_key: request,
             is_one_of_many: false,
             require_one_time_prekey: require_opk,
         });
         match self.commit(fetch)? {
-            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, now)),
+            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, &caller, now)),
             other => panic!("{other:?}"),
         }
     }

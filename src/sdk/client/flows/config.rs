@@ -20,7 +20,7 @@ pub struct Config {
     /// How many one-time KEM prekeys the device keeps on the servers, where each takes 1.8 kB. The
     /// default is 40. [`maintain`](crate::handshake::Client::maintain) uploads more when a quarter
     /// of them are gone. When all are gone, senders use the last-resort KEM prekey. With 0, the
-    /// device neither publishes one-time KEM prekeys nor fetches those of others.
+    /// device publishes none.
     pub one_time_kem_prekeys: u32,
     /// Whether to report to the servers why handshakes fail.
     pub reports: Reports,

@@ -372,7 +372,8 @@ impl<'a> Draft<'a> {
     fn pool(&mut self, kind: PreKeyKind) -> &mut PoolKeys {
         let pools = &mut self.body.pools;
         let position = pools.iter().position(|pool| pool.kind == kind).unwrap_or_else(|| {
-            pools.push(PoolKeys { kind, ..PoolKeys::default() });
+            // We refill at the low watermark, so rationing never starves an online device.
+            pools.push(PoolKeys { kind, rationed: true, ..PoolKeys::default() });
             pools.len() - 1
         });
         &mut pools[position]

@@ -99,8 +99,7 @@ fn batch_signature(bytes: &ByteString) -> Result<BatchSignature, BundleMalformed
     BatchSignature::from_bytes(&bytes.0).map_err(|_| BundleMalformed::SignatureLength)
 }
 
-/// Parses the bundle of a device of `user`. A one-time KEM prekey takes the place of the
-/// last-resort one.
+/// Parses the bundle of a device of `user`, from a fetch of both `x25519` and `ml-kem-1024`.
 ///
 /// # Errors
 ///
@@ -126,21 +125,24 @@ pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalforme
         None => None,
     };
 
-    let kem_prekey = match (wire.issued(PreKeyKind::MlKem1024), &spk.kem) {
-        (Some(kem), _) => Some(KemPreKey {
-            id: KemPreKeyId::one_time(kem.id),
-            kind: KemPreKeyKind::OneTime,
-            key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
-            signature: batch_signature(&kem.signature)?,
-        }),
-        (None, Some(kem)) => Some(KemPreKey {
-            id: KemPreKeyId::last_resort(spk.id),
-            kind: KemPreKeyKind::LastResort,
-            key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
-            signature: signature(&kem.signature).ok_or(BundleMalformed::SignatureLength)?.into(),
-        }),
-        (None, None) => None,
-    };
+    let kem_prekey =
+        match (wire.issued(PreKeyKind::MlKem1024), wire.last_resort(PreKeyKind::MlKem1024)) {
+            (Some(kem), _) => Some(KemPreKey {
+                id: KemPreKeyId::one_time(kem.id),
+                kind: KemPreKeyKind::OneTime,
+                key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
+                signature: batch_signature(&kem.signature)?,
+            }),
+            (None, Some(kem)) => Some(KemPreKey {
+                id: KemPreKeyId::last_resort(spk.id),
+                kind: KemPreKeyKind::LastResort,
+                key: KemPreKeyPublic::from_bytes(&kem.key.0)?,
+                signature: signature(&kem.signature)
+                    .ok_or(BundleMalformed::SignatureLength)?
+                    .into(),
+            }),
+            (None, None) => None,
+        };
 
     Ok(Bundle {
         owner: Address::new(user, wire.device),
@@ -152,7 +154,7 @@ pub fn bundle(user: &UserId, wire: &WireBundle) -> Result<Bundle, BundleMalforme
             expires: spk.expires.ok_or(BundleMalformed::ProtocolMismatch)?,
             // The suite is inferred and not sent. If a server removes the KEM prekey, we infer the
             // wrong suite, and the signature, which covers the suite, fails.
-            min_suite: if spk.kem.is_some() { Suite::Pqxdh } else { Suite::X3dh },
+            min_suite: if kem_prekey.is_some() { Suite::Pqxdh } else { Suite::X3dh },
             signature: signature(&spk.signature).ok_or(BundleMalformed::SignatureLength)?,
         },
         one_time_prekey,

@@ -84,7 +84,8 @@ impl Device {
     fn claim(&self, user: &str, idempotency_key: &str) -> Result<KeyPackage> {
         let path = format!("/v1/users/{user}/bundles");
         let fetched = self.call("POST", &path, idempotency_key, &json!({"kinds": [KIND]}))?;
-        let key = fetched["bundles"][0]["one_time_prekeys"][0]["prekey"]["key"].as_str();
+        let pool = &fetched["bundles"][0]["one_time_prekeys"][0];
+        let key = pool["prekey"]["key"].as_str().or(pool["last_resort"]["key"].as_str());
         let bytes = BASE64.decode(key.with_context(|| format!("no KeyPackage in {fetched}"))?)?;
         let MlsMessageBodyIn::KeyPackage(unchecked) = parse(&bytes)?.extract() else {
             bail!("the prekey is no KeyPackage");

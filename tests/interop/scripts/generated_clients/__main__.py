@@ -87,6 +87,7 @@ def four_calls(backend, device):
         assert (fetched["user"], fetched["repeated"]) == (device.user, is_retry), fetched
         assert [issued["prekey"]["id"] for issued in prekeys(fetched)] == oldest, fetched
     assert [pool["count"] for pool in backend.count(device)["pools"]] == [99, 99]
+    assert [issued["count"] for issued in prekeys(backend.fetch(device))] == [98, 98]
 
     backend.remove(device)
     backend.count(device, status=404)
@@ -136,7 +137,9 @@ def restored(client, node, device):
     backend = Backend(client, node.public)
     assert all(pool["count"] == 0 for pool in backend.count(device)["pools"])
     assert int(backend.proxy.last_exchange.headers["oncekey-epoch"]) > 2**32
-    assert {prekey["status"] for prekey in prekeys(backend.fetch(device))} == {"exhausted"}
+    curve, kyber = prekeys(backend.fetch(device))
+    assert curve["status"] == kyber["status"] == "exhausted"
+    assert "last_resort" in kyber, kyber
     assert backend.fetch(device, status=409, require_opk=True)["code"] == "one_time_prekey_required"
 
     four_calls(backend, device)

@@ -6,6 +6,8 @@ import schemathesis
 
 # The part of the request in which each write has its time.
 PARTS = {"publish_keys": "body", "put_access_key": "body", "remove": "query"}
+ON_BEHALF_OF = "oncekey-on-behalf-of"
+ON_BEHALF_OF_DEVICE = "oncekey-on-behalf-of-device"
 
 
 @schemathesis.hook
@@ -21,3 +23,13 @@ def before_call(context, case, kwargs):
     epoch = case.body.get("epoch") if isinstance(case.body, dict) else None
     if isinstance(epoch, int) and epoch >= 2**63:
         case.body = {**case.body, "epoch": 2**64}
+
+    # A node ignores unknown headers, and schemathesis allows that if the known ones fit their
+    # schemas. But it compares the text of this header with the schema of an integer.
+    if "x-schemathesis-unknown-property" in case.headers:
+        case.headers.pop(ON_BEHALF_OF_DEVICE, None)
+
+    # A request that acts on behalf of somebody needs the percent-encoded name of a user.
+    names_sender = ON_BEHALF_OF in case.headers or ON_BEHALF_OF_DEVICE in case.headers
+    if names_sender and case.meta.generation.mode.is_positive:
+        case.headers[ON_BEHALF_OF] = "alice"

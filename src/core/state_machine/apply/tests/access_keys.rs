@@ -77,15 +77,23 @@ fn anonymous_callers_take_a_pool_down_to_its_low_watermark_and_no_further_howeve
 }
 
 #[test]
-fn anonymous_callers_leave_half_of_the_burst_and_of_the_rate_even_with_a_new_key() {
+fn anonymous_callers_share_one_limit_on_a_rationed_pool_even_with_a_new_key() {
     let mut shard = shard_with(1000);
-    assert_eq!(taken(&mut shard, |text| anonymous(1, text)), 100);
+    assert_eq!(taken(&mut shard, |text| anonymous(1, text)), 96);
     shard.apply(put_key(1, 2));
     assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 0);
-    assert_eq!(taken(&mut shard, |text| fetch(text, text)), 100);
-    shard.time += 20 * shard.policy.per_target.refill_ms;
-    assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 10);
-    assert_eq!(taken(&mut shard, |text| fetch(text, text)), 10);
+    assert_eq!(taken(&mut shard, |text| fetch(text, text)), 300);
+    shard.time += shard.policy.per_caller.refill_ms;
+    assert_eq!(taken(&mut shard, |text| anonymous(2, text)), 16);
+}
+
+#[test]
+fn anonymous_callers_can_take_all_keys_of_a_pool_that_is_not_rationed() {
+    let mut shard = shard_with(0);
+    let mut upload = refill(&Vec::from_iter(1..=200));
+    upload.pools[0].rationed = false;
+    shard.publish(upload);
+    assert_eq!(taken(&mut shard, |text| anonymous(1, text)), 200);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use oncekey_types::{
     AccessKeyHash, ByteString, CallerId, DeviceId, HashedAccessKey, IdempotencyKey, LogIndex,
     OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
-    limits::{KEY_PACKAGES_PER_FETCH_MAX_BYTES, OVERFLOW_CALLERS_MAX, REMOVED_DEVICES_MAX},
+    limits::{KEY_PACKAGES_PER_FETCH_MAX_BYTES, REMOVED_DEVICES_MAX},
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     digest::PreKeyTag,
     inspection::Inspect,
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
-    query::{self, DryRun, Query},
+    query::{self, DryRun, Listing, Query},
     record::{
         Key as _,
         used_keys::{AccountTag, UsedKeyKey},
@@ -126,7 +126,8 @@ static LARGE: LazyLock<Shard> = LazyLock::new(|| {
         shard.apply(NOW, publish(device, 100, pools.collect()).into());
     }
 
-    for caller in 0..OVERFLOW_CALLERS_MAX + 16 {
+    // Each of these callers has a token bucket for every device.
+    for caller in 0..80 {
         shard.apply(NOW, Command::Fetch(fetch(caller, vec![PreKeyKind::X25519])));
     }
 
@@ -311,7 +312,11 @@ fn a_query_reads_no_keys_from_the_pools() {
     answered(&Query::User { user: bob() }, 35, 25);
     answered(&Query::Peek { user: bob(), devices: None }, 35, 25);
     let device = DeviceId(FULL);
-    answered(&Query::Summary { user: bob(), device, now: UnixSeconds(0), with_ids: true }, 11, 140);
+    answered(
+        &Query::Summary { user: bob(), device, now: UnixSeconds(0), list: Listing::IDS },
+        11,
+        140,
+    );
 
     let policy = Policy::default();
     let publish = publish(FULL, 200, vec![upload(FULL, PreKeyKind::X25519, 1000..1001)]);

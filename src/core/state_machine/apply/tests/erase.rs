@@ -144,7 +144,8 @@ fn another_name_with_the_same_hash_is_not_affected() {
 #[test]
 fn a_backup_has_no_hash_of_a_caller() {
     let shard = used_shard();
-    let tag = digest::caller(&user(), &CallerId::new("alice").unwrap()).0.to_be_bytes();
+    let tag = digest::caller(&user(), Some(&CallerId::new("alice").unwrap()));
+    let tag = tag.between(None, oncekey_types::DeviceId(1)).0.to_be_bytes();
     let has_tag = |value: &[u8]| value.windows(tag.len()).any(|bytes| bytes == tag);
     assert!(shard.state.records().any(|(_, value)| has_tag(value)));
     let backup = records_in(

@@ -49,13 +49,11 @@ proptest! {
     #[test]
     fn prop_a_sender_gets_as_many_keys_as_an_inspection_says(
         keys in 0..60u32,
-        per_caller in 0..40u32,
-        per_target in 0..70u32,
+        per_caller in prop_oneof![0..3u32, 0..40u32],
         rounds in vec((0..SENDERS.len(), 0..5_000u64), 1..6),
     ) {
         let mut shard = Shard::new();
         shard.policy.per_caller = BucketPolicy { capacity: per_caller, refill_ms: 700 };
-        shard.policy.per_target = BucketPolicy { capacity: per_target, refill_ms: 300 };
         shard.register(1, &Vec::from_iter(1..=keys));
         shard.apply(Command::PutAccessKey(PutAccessKey {
             user: user(),
@@ -72,8 +70,7 @@ proptest! {
                 Some(_) => (account.sender, pool.available),
                 None => (account.anonymous_callers, pool.available_anonymously),
             };
-            let limits = own_limit.into_iter().chain(account.all_callers);
-            let predicted = limits.map(|limit| limit.left).fold(available.into(), u64::min);
+            let predicted = own_limit.iter().map(|limit| limit.left).fold(available.into(), u64::min);
             let mut got = 0;
             while gets_key(&mut shard, sender) {
                 got += 1;

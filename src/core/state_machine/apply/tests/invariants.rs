@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_types::{ByteString, HashRange, IdempotencyKey, TimestampMs, UserHash, UserId};
+use oncekey_types::{
+    ByteString, HashRange, IdempotencyKey, TimestampMs, UserHash, UserId, key::IdentityKind,
+};
 
 use crate::{
     apply::{Bounds, used_keys::tag},
@@ -239,10 +241,11 @@ fn entries_agree_with_their_devices_and_the_list(state: &MemoryState) {
                 list.has(entry.device, &record.info.identity_key, &record.authentication_key)
             });
             assert_eq!(entry.is_listed, is_listed, "{user:?}: {entry:?}");
-            let expires = record
-                .info
-                .signed_prekey
-                .map_or(0, |signed| signed.expires.map_or(u64::MAX, |time| time.0));
+            let needs_none = record.info.identity_key.kind == IdentityKind::Opaque;
+            let expires =
+                record.info.signed_prekey.map_or(if needs_none { u64::MAX } else { 0 }, |signed| {
+                    signed.expires.map_or(u64::MAX, |time| time.0)
+                });
             assert_eq!(entry.signed_prekey_expires.0, expires, "{user:?}: {entry:?}");
         }
     }

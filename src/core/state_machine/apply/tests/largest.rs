@@ -17,7 +17,7 @@ use crate::{
     command::Release,
     command::*,
     outcome::*,
-    query::{self, Query, QueryResult, TlogQuery},
+    query::{self, Listing, Query, QueryResult, TlogQuery},
     snapshot::{Content, Reader, Writer},
     split::{self, Export, PART_BYTES},
     state::MemoryState,
@@ -90,11 +90,7 @@ impl Largest {
     }
 
     fn signed_prekey(&mut self) -> SignedPreKey {
-        let kem = Some(KemPreKey {
-            id: Some(OneTimePreKeyId(u32::MAX)),
-            key: self.key(),
-            signature: self.key(),
-        });
+        let kem = Some(KemPreKey { key: self.key(), signature: self.key() });
         let sample = SignedPreKey::sample(self.next());
         SignedPreKey { key: self.key(), signature: self.key(), kem, ..sample }
     }
@@ -268,7 +264,7 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     for user in [longest_user(), token_user()] {
         largest.answer(&Query::User { user: user.clone() });
         largest.answer(&Query::Peek { user: user.clone(), devices: None });
-        largest.answer(&Query::Summary { user, device, now, with_ids: true });
+        largest.answer(&Query::Summary { user, device, now, list: Listing::IDS });
     }
 
     largest.come_and_go();

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, LogIndex,
     OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
-    key::OneTimePreKey, limits::RESTORE_REGISTRATIONS_SKIPPED,
+    key::{IdentityKind, OneTimePreKey},
+    limits::RESTORE_REGISTRATIONS_SKIPPED,
 };
 
 use super::shard::{as_listed, is_same_caller};
@@ -37,16 +38,17 @@ pub(super) struct Model {
     pub(super) users: BTreeMap<UserId, User>,
     answers: Vec<Answered>,
     /// Missing tokens of a bucket, in milliseconds of refill, and the time of the last change.
-    deficits: BTreeMap<(UserId, Payer), (u64, u64)>,
+    deficits: BTreeMap<(UserId, Bucket), (u64, u64)>,
     bounds: Bounds,
 }
 
 /// Whose bucket it is, among those of a user.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Payer {
-    All,
-    Anonymous,
-    Identified(CallerId),
+struct Bucket {
+    /// `None` for the anonymous callers.
+    caller: Option<CallerId>,
+    calling: Option<DeviceId>,
+    target: DeviceId,
 }
 
 /// What a write depends on, besides its user.
@@ -118,6 +120,7 @@ struct Pool {
     keys: Vec<(OneTimePreKey, TimestampMs)>,
     filled: u32,
     uploads: u32,
+    is_rationed: bool,
     /// Publishes from before this time may have keys whose ids the app has overwritten.
     overwritten: TimestampMs,
 }
@@ -273,11 +276,15 @@ impl Device {
     }
 
     fn last_resort_id(&self, kind: PreKeyKind) -> Option<OneTimePreKeyId> {
-        match kind {
-            PreKeyKind::X25519 => None,
-            PreKeyKind::MlKem1024 => Some(self.info.signed_prekey.as_ref()?.last_resort()?.0),
-            PreKeyKind::KeyPackage(_) => Some(self.info.last_resort.first()?.prekey.id),
+        let signed = self.info.signed_prekey.as_ref();
+        match signed.filter(|signed| kind.is_kem() && signed.kem.is_some()) {
+            Some(signed) => Some(OneTimePreKeyId(signed.id.0)),
+            None => Some(self.info.last_resort.iter().find(|key| key.kind == kind)?.prekey.id),
         }
+    }
+
+    fn is_opaque(&self) -> bool {
+        self.info.identity_key.kind == IdentityKind::Opaque
     }
 
     fn has_expired(&self, policy: &Policy, wall: TimestampMs) -> bool {
@@ -335,7 +342,7 @@ impl Model {
     /// callers' buckets.
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
-        new.deficits.retain(|(_, payer), _| !matches!(payer, Payer::Identified(_)));
+        new.deficits.clear();
         new.users.values_mut().for_each(User::restore);
         new
     }
@@ -403,14 +410,15 @@ impl Model {
                 QueryResult::AccessKey(self.access_key(user).map(|key| key.hash))
             }
             Query::Tlog(..) => unreachable!("the tests of the log ask"),
-            Query::Summary { user, device, with_ids, .. } => {
+            Query::Summary { user, device, list, .. } => {
                 let user = &self.users[user];
                 QueryResult::Summary(user.devices.get(device).map(|device| DeviceSummary {
                     registration: device.registration,
                     identity_key: device.info.identity_key.clone(),
                     registration_id: device.info.registration_id,
                     access_key: user.access_key,
-                    pools: device.summaries(*with_ids),
+                    pools: device.summaries(list.ids),
+                    reusable_keys: list.reusable_keys.then(|| device.info.clone()),
                     signed_prekey: device.info.signed_prekey.as_ref().map(|signed| signed.id),
                     signed_prekey_accepted: device.signed_at,
                     last_write: device.last_write(),

@@ -107,5 +107,5 @@ fn by_default_a_caller_gets_key_packages_for_thirty_groups_and_a_backend_more() 
         shard.batch(fetches.collect()).iter().filter(|outcome| issued(outcome) != [0]).count()
     };
     assert_eq!(keys_for(Caller::Identified("alice".parse().unwrap())), 30);
-    assert_eq!(keys_for(Caller::Backend), 40);
+    assert_eq!(keys_for(Caller::Backend(None)), 40);
 }

@@ -1,7 +1,7 @@
 //! Single rules of the state machine.
 
 use oncekey_types::{
-    ByteString, LogIndex, PreKeyKind, Seq, TimestampMs,
+    ByteString, DeviceId, LogIndex, Seq, TimestampMs,
     limits::{
         DEVICE_LIST_MAX_BYTES, DEVICES_PER_USER_MAX, IDENTITY_KEY_MAX_BYTES, LIST_JUMP_MAX,
         OVERFLOW_CALLERS_MAX, POOL_MAX, PUBLIC_KEY_MAX_BYTES,
@@ -10,7 +10,7 @@ use oncekey_types::{
 
 use super::shard::*;
 use crate::{
-    Observation, apply,
+    SignedPreKeyAge, apply,
     command::*,
     outcome::*,
     query::{self, Query, QueryResult},
@@ -96,10 +96,33 @@ fn a_fetch_over_the_limit_is_served_without_a_key() {
 }
 
 #[test]
+fn a_caller_has_a_limit_for_each_target_device_and_for_each_device_that_a_backend_names() {
+    let mut shard = Shard::new();
+    shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 100 };
+    shard.register(1, &[1, 2, 3, 4]);
+    shard.register(2, &[1, 2, 3, 4]);
+    let mut fetch_from = |calling: Option<u32>, devices: Option<Vec<DeviceId>>| {
+        let Command::Fetch(fetch) = fetch("nobody", &shard.index.to_string()) else {
+            unreachable!()
+        };
+        let sender = OnBehalfOf { user: "alice".parse().unwrap(), device: calling.map(DeviceId) };
+        let caller = Caller::Backend(Some(sender));
+        issued(&shard.apply(Command::Fetch(Fetch { caller, devices, ..fetch })))
+    };
+
+    assert_eq!(fetch_from(None, Some(vec![DeviceId(1)])), [1]);
+    assert_eq!(fetch_from(None, None), [0, 1], "only device 1 is withheld");
+    assert_eq!(fetch_from(Some(7), None), [2, 2]);
+    assert_eq!(fetch_from(Some(7), None), [0, 0]);
+    assert_eq!(fetch_from(Some(8), None), [3, 3]);
+    assert_eq!(shard.fetch("alice", "token"), [0, 0], "her token has the limit without a device");
+}
+
+#[test]
 fn a_caller_stays_limited_while_many_others_fetch() {
     let mut shard = Shard::new();
     shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 100 };
-    shard.register(1, &(1..=100).collect::<Vec<_>>());
+    shard.register(1, &(1..=1000).collect::<Vec<_>>());
     assert_eq!(shard.fetch("alice", "first"), [1]);
     for other in 1..OVERFLOW_CALLERS_MAX {
         assert_ne!(shard.fetch(&other.to_string(), "a"), [0]);
@@ -147,9 +170,9 @@ fn no_device_list_uses_up_the_numbers_above_it() {
 
 /// With the default policy, and the pool of a device with the default plan.
 #[test]
-fn callers_get_most_of_a_pool_at_once_and_the_rest_lasts_until_the_device_is_back() {
+fn callers_get_most_of_a_rationed_pool_at_once_and_the_rest_lasts_until_the_device_is_back() {
     let mut shard = Shard::new();
-    shard.policy.per_target = Policy::default().per_target;
+    shard.policy = Policy::default();
     let small: Vec<u32> = (1..=12).collect();
     let large: Vec<u32> = (1..=82).collect();
     shard.register(1, &large);
@@ -195,8 +218,8 @@ fn a_key_that_is_empty_or_too_long_is_malformed_in_every_field() {
         |command| &mut command.pools[0].one_time_prekeys[0].signature,
     ];
     for (place, field) in fields.into_iter().enumerate() {
-        // Not every one-time prekey is signed.
-        let too_short = (place < 6).then_some(0);
+        // Not every prekey is signed.
+        let too_short = (place != 4 && place != 6).then_some(0);
         let max = if place == 0 { IDENTITY_KEY_MAX_BYTES } else { PUBLIC_KEY_MAX_BYTES };
         for len in too_short.into_iter().chain([max + 1]) {
             let mut command = registration(1, &[1]);
@@ -221,7 +244,7 @@ fn too_many_keys_or_too_long_a_list_is_malformed() {
 }
 
 #[test]
-fn every_bundle_is_observed_once_and_retries_are_not() {
+fn the_age_of_a_signed_prekey_is_reported_for_each_bundle_but_not_for_a_retry() {
     let mut shard = Shard::new();
     shard.register(1, &[1, 2]);
     let mut expiring = registration(2, &[]);
@@ -237,17 +260,9 @@ fn every_bundle_is_observed_once_and_retries_are_not() {
         version: Default::default(),
         commands,
     };
-    let observations = apply(&shard.state, LogIndex(9), &batch).unwrap().observations;
-    let left: Vec<_> = observations
-        .iter()
-        .filter_map(|observation| match *observation {
-            Observation::Pool { kind: PreKeyKind::X25519, left } => Some(left),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(left, [1, 0, 0, 0]);
-    let expired = Observation::SignedPreKey { age_s: 1, is_expired: true };
-    assert_eq!(observations.iter().filter(|observation| **observation == expired).count(), 2);
+    let ages = apply(&shard.state, LogIndex(9), &batch).unwrap().signed_prekey_ages;
+    let age = |is_expired| SignedPreKeyAge { age_s: 1, is_expired };
+    assert_eq!(ages, [false, true, false, true].map(age));
 }
 
 #[test]

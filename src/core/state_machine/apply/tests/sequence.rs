@@ -34,7 +34,7 @@ use crate::{
     command::*,
     digest,
     outcome::{Outcome, Restored},
-    query::{self, Query},
+    query::{self, Listing, Query},
     record::used_keys::Role,
     split::PART_BYTES,
     state::{MemoryState, Record},
@@ -286,9 +286,9 @@ impl Run {
             for device in (1..=DEVICES).map(DeviceId) {
                 let devices = Some(vec![device]);
                 queries.push(Query::Peek { user: user.clone(), devices });
-                for with_ids in [false, true] {
+                for list in [Listing::NOTHING, Listing::ALL] {
                     let now = UnixSeconds(0);
-                    queries.push(Query::Summary { user: user.clone(), device, now, with_ids });
+                    queries.push(Query::Summary { user: user.clone(), device, now, list });
                 }
             }
             for query in queries {
@@ -301,18 +301,17 @@ impl Run {
 
 /// With and without limits.
 fn policies() -> [Policy; 4] {
-    let policy = |retry_window_ms, caller: (u32, u64), target: (u32, u64)| Policy {
+    let policy = |retry_window_ms, caller: (u32, u64)| Policy {
         retry_window_ms,
         account_key_reset_wait_ms: 1_500,
         device_expiry_ms: if retry_window_ms == 2_000 { 20_000 } else { 0 },
         per_caller: BucketPolicy { capacity: caller.0, refill_ms: caller.1 },
-        per_target: BucketPolicy { capacity: target.0, refill_ms: target.1 },
     };
     [
-        policy(5_000, (0, 0), (0, 0)),
-        policy(5_000, (3, 2_000), (5, 700)),
-        policy(2_000, (0, 1_000), (2, 3_000)),
-        policy(20_000, (9, 400), (8, 0)),
+        policy(5_000, (0, 0)),
+        policy(5_000, (3, 2_000)),
+        policy(2_000, (1, 3_200)),
+        policy(20_000, (9, 400)),
     ]
 }
 

@@ -15,7 +15,7 @@ use crate::{
     BundleMode, ClusterVersion, IdempotencyIndex, Kind, apply_next,
     command::*,
     outcome::*,
-    query::{self, Query, QueryResult},
+    query::{self, Listing, Query, QueryResult},
     state::{MemoryState, ReadFault, StateRead},
 };
 
@@ -57,7 +57,7 @@ pub(super) struct Shard {
 impl Shard {
     pub(super) fn new() -> Self {
         let off = BucketPolicy { capacity: 0, refill_ms: 0 };
-        let policy = Policy { per_caller: off, per_target: off, ..Policy::default() };
+        let policy = Policy { per_caller: off, ..Policy::default() };
         let state = MemoryState::default();
         let idempotency_index = IdempotencyIndex::default();
         Self {
@@ -113,7 +113,8 @@ impl Shard {
 
     pub(super) fn summary(&self, device: u32) -> Option<DeviceSummary> {
         let now = TimestampMs(self.time + WALL_AHEAD).to_seconds();
-        let query = Query::Summary { user: user(), device: DeviceId(device), now, with_ids: false };
+        let query =
+            Query::Summary { user: user(), device: DeviceId(device), now, list: Listing::NOTHING };
         match query::answer(&self.state, &query).unwrap() {
             QueryResult::Summary(summary) => summary,
             other => panic!("not a summary: {other:?}"),
@@ -157,10 +158,11 @@ pub(super) fn users_by_hash(count: usize) -> Vec<UserId> {
     users
 }
 
-/// The signed publish with which a device registers, in Oncekey's format. It always has the same
-/// keys, and its one-time prekeys are the same for the same `ids`.
+/// The signed publish with which a device registers, as our client library sends it. It always has
+/// the same keys, and its one-time prekeys are the same for the same `ids`.
 pub(super) fn registration(device: u32, ids: &[u32]) -> PublishKeys {
-    let sample = PublishKeys::sample(user(), DeviceId(device), ids.iter().copied());
+    let mut sample = PublishKeys::sample(user(), DeviceId(device), ids.iter().copied());
+    sample.pools[0].rationed = true;
     PublishKeys { time: next_time(), ..sample }
 }
 
@@ -346,7 +348,18 @@ pub(super) fn fetch_kinds(idempotency_key: &str, kinds: &[PreKeyKind]) -> Comman
 pub(super) fn is_same_caller(one: &Fetch, other: &Fetch) -> bool {
     match (&one.caller, &other.caller) {
         (Caller::Anonymous(_), Caller::Anonymous(_)) => one.user == other.user,
-        (one, other) => one == other,
+        (one, other) => caller_id(one) == caller_id(other),
+    }
+}
+
+/// The user who fetches, with a token or through the backend. The backend itself has an empty name.
+fn caller_id(caller: &Caller) -> Option<&str> {
+    match caller {
+        Caller::Identified(user) | Caller::Backend(Some(OnBehalfOf { user, .. })) => {
+            Some(user.as_str())
+        }
+        Caller::Backend(None) => Some(""),
+        Caller::Anonymous(_) => None,
     }
 }
 

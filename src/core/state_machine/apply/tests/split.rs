@@ -78,19 +78,13 @@ fn a_later_rule_stays_in_effect_under_a_leader_that_knows_less_and_after_a_split
 #[test]
 fn a_rate_limit_stays_used_up_after_its_user_has_moved() {
     let one_fetch = BucketPolicy { capacity: 1, refill_ms: 3_600_000 };
-    let unlimited = Shard::new().policy;
-    let per_caller = Policy { per_caller: one_fetch, ..unlimited };
-    let per_target = Policy { per_target: one_fetch, ..unlimited };
-    for policy in [per_caller, per_target] {
-        let mut source = Shard::new();
-        source.policy = policy;
-        source.register(1, &[1, 2]);
-        assert_eq!(source.fetch("alice", "a"), [1]);
+    let policy = Policy { per_caller: one_fetch, ..Policy::default() };
+    let mut source = Shard { policy, ..Shard::new() };
+    source.register(1, &[1, 2]);
+    assert_eq!(source.fetch("alice", "a"), [1]);
 
-        let mut target = moved(source, hash(&user()) + 1);
-        target.policy = policy;
-        assert_eq!(target.fetch("alice", "b"), [0], "{policy:?} must withhold the key");
-    }
+    let mut target = Shard { policy, ..moved(source, hash(&user()) + 1) };
+    assert_eq!(target.fetch("alice", "b"), [0]);
 }
 
 #[test]

@@ -49,7 +49,7 @@ use oncekey_state_machine::{
         BucketPolicy, Caller, Command, Credentials, Fetch, Policy, PublishKeys, RemoveDevice,
     },
     outcome::{OneTimePreKeyResult, Outcome},
-    query::{Query, QueryResult},
+    query::{Listing, Query, QueryResult},
 };
 use oncekey_testnet::{TestNetwork, Verdict};
 use oncekey_types::{
@@ -176,7 +176,6 @@ impl Cluster {
             state_cache_bytes: 8 << 20,
             policy: Policy {
                 per_caller: BucketPolicy { capacity: 0, refill_ms: 1 },
-                per_target: BucketPolicy { capacity: 0, refill_ms: 1 },
                 ..Policy::default()
             },
             shared_settings: BTreeMap::new(),
@@ -257,7 +256,7 @@ fn removal(device: DeviceId) -> Command {
 }
 
 fn summary(user: UserId, device: DeviceId) -> Query {
-    Query::Summary { user, device, now: UnixSeconds(0), with_ids: false }
+    Query::Summary { user, device, now: UnixSeconds(0), list: Listing::NOTHING }
 }
 
 fn fetch(request: u32) -> Fetch {

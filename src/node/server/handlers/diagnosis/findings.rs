@@ -205,27 +205,19 @@ impl FindingsBuilder<'_> {
 
     /// Adds a finding for each of the user's rate limits that is used up.
     fn limits(&mut self) {
-        const WITHHELD: &str = "so their bundles have no one-time prekeys";
         let limits = self.diagnosis.limits;
-
-        if let Some(wait) = wait_for(limits.all_senders) {
-            let detail = format!(
-                "senders have used up the user's rate limit, {WITHHELD}; one more fetch is allowed in {wait}"
-            );
-            self.add(Warning, "user_limit_reached", detail);
-        }
 
         if let Some(wait) = wait_for(limits.anonymous_senders) {
             let detail = format!(
-                "the holders of the access key have used up their rate limit, {WITHHELD}; one more fetch is \
-                 allowed in {wait}"
+                "the holders of the access key have used up their rate limit, so their bundles have no one-time \
+                 prekeys; one more fetch is allowed in {wait}"
             );
             self.add(Warning, "anonymous_limit_reached", detail);
         }
 
         if let Some(wait) = wait_for(limits.one_sender) {
             let detail = format!(
-                "the sender has fetched this user's keys too often, and gets no one-time prekey for {wait}; its \
+                "the sender has fetched a device's keys too often, and gets no one-time prekey for {wait}; its \
                  app may fetch in a loop"
             );
             self.add(Warning, "sender_limit_reached", detail);
@@ -266,11 +258,11 @@ impl FindingsBuilder<'_> {
             self.add(Error, "no_prekeys", detail);
         }
 
-        // A pool that needs a signed prekey is examined only if the device has a usable one.
+        // A pool that needs a signed prekey is not examined if the device's one has expired.
         self.signed_prekey(device);
         let is_usable = device
             .signed_prekey
-            .is_some_and(|signed| signed.expires.is_none_or(|expires| now < expires));
+            .is_none_or(|signed| signed.expires.is_none_or(|expires| now < expires));
         for pool in &device.pools {
             if is_usable || !pool.kind.needs_signed_prekey() {
                 self.pool(device, pool);

@@ -238,7 +238,6 @@ fn limits(account: &InspectedAccount) -> UserLimits {
         wait_ms,
     };
     UserLimits {
-        all_senders: account.all_callers.map(allowance),
         anonymous_senders: account.anonymous_callers.map(allowance),
         one_sender: account.sender.map(allowance),
         device_lists: allowance(account.device_lists),

@@ -49,7 +49,6 @@ impl Case {
             device_list_seq: Some(Seq(1)),
             access_key_time: Some(TimestampMs(1)),
             limits: UserLimits {
-                all_senders: Some(FULL),
                 anonymous_senders: Some(FULL),
                 one_sender: Some(FULL),
                 device_lists: FULL,
@@ -105,7 +104,6 @@ const CAUSES: &[Cause] = &[
         case.context.account_key_reset = Some(ACCOUNT_KEY_RESET)
     }),
     (Note, "account_key_changed", |case| case.context.was_reset = true),
-    (Warning, "user_limit_reached", |case| case.diagnosis.limits.all_senders = Some(USED_UP)),
     (Warning, "sender_limit_reached", |case| case.diagnosis.limits.one_sender = Some(USED_UP)),
     (Warning, "anonymous_limit_reached", |case| {
         case.diagnosis.limits.anonymous_senders = Some(USED_UP);

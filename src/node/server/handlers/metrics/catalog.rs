@@ -57,7 +57,7 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
         "oncekey_one_time_prekeys_total",
         &["shard", "kind", "status"],
         "Requested one-time prekeys, by status: `issued`, `exhausted` (the pool was empty) or `withheld` (a rate \
-         limit was exceeded).",
+         limit was exceeded). A kind that the device has never published does not count.",
         one_time_prekeys,
     ),
     counter(

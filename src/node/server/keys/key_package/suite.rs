@@ -65,6 +65,7 @@ pub(crate) fn slowness(kind: PreKeyKind) -> usize {
         IdentityKind::Ed25519
         | IdentityKind::Curve25519
         | IdentityKind::P256
+        | IdentityKind::Opaque
         | IdentityKind::Other => 1,
     };
     Suite::all_with(number).map(of_signature).max().unwrap_or(1)

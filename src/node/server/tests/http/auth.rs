@@ -177,7 +177,7 @@ async fn a_registered_device_is_replaced_by_its_own_key_only() {
     world.refuse_all(cases).await;
 
     let registration =
-        async |world: &World| world.look().await[0]["devices"][0]["registration"].take();
+        async |world: &World| world.look().await[0]["devices"][0]["installation"].take();
     let first = registration(&world).await;
     world.node.ok(world.bob.register(1).signed(&world.bob)).await;
     assert_eq!(registration(&world).await, first, "the same keys are the same installation");

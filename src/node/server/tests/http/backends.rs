@@ -184,10 +184,7 @@ async fn a_backend_publishes_keys_in_oncekeys_format_for_a_user_whose_devices_do
 
     let fetched = send(Request::fetch(carol.bundles_path(), "k", &json!({}))).await;
     let bundle = &fetched["bundles"][0];
-    let mut signed_prekey = keys["signed_prekey"].clone();
-    signed_prekey["kem"] = keys["pools"][1]["last_resort"].clone();
-    signed_prekey["kem"]["id"] = json!(null);
-    assert_eq!(bundle["signed_prekey"], signed_prekey);
+    assert_eq!(bundle["signed_prekey"], keys["signed_prekey"]);
     assert_eq!(bundle["one_time_prekeys"][0]["prekey"], keys["pools"][0]["one_time_prekeys"][0]);
 }
 

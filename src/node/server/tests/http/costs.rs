@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use oncekey_api::path;
 use oncekey_server::{Config, config::UnitRate};
-use oncekey_types::{AccessKey, limits};
+use oncekey_types::{AccessKey, ByteString, limits};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -290,23 +290,36 @@ async fn replies_cost_their_bytes_on_every_route() {
     }
 }
 
+fn largest_opaque_keys() -> serde_json::Value {
+    let bytes = |length| ByteString(rand::random_iter().take(length).collect());
+    let prekey = || {
+        let key = bytes(limits::PUBLIC_KEY_MAX_BYTES);
+        json!({"id": u32::MAX, "key": key, "signature": bytes(limits::OPAQUE_SIGNATURE_MAX_BYTES)})
+    };
+    let pool = |kind| json!({"kind": kind, "one_time_prekeys": [prekey()]});
+    json!({
+        "identity_key": {"kind": "opaque", "key": bytes(limits::IDENTITY_KEY_MAX_BYTES)},
+        "signed_prekey": prekey(),
+        "pools": [pool("x25519"), pool("ml-kem-1024")],
+    })
+}
+
 #[tokio::test]
 async fn the_largest_reply_is_as_long_as_the_threat_model_says_and_clients_can_read_it() {
     let node = Fixture::start().await;
     // A user can have devices of both kinds, so the replies about these two add up to a bound.
-    let [of_mls, of_libsignal] =
+    let [of_mls, of_opaque] =
         ["\u{1}", "\u{2}"].map(|letter| letter.repeat(limits::USER_ID_MAX_BYTES));
     let mut device = Device::new(&of_mls, 0);
     for id in (0..=u32::MAX).rev().take(limits::DEVICES_PER_USER_MAX) {
         device = Device::new(&of_mls, id);
         let keys = device.largest_key_packages();
         node.ok(device.publish_body(&keys)).await;
-        device = Device::new(&of_libsignal, id);
-        let keys = device.signal_keys(1, 1);
-        node.ok(device.publish_body(&keys)).await;
+        device = Device::new(&of_opaque, id);
+        node.ok(device.publish_body(&largest_opaque_keys())).await;
     }
     let kinds = ["x25519", "ml-kem-1024", "mls-1", "mls-2", "mls-3", "mls-7"];
-    let body = json!({"users": [{"user": of_mls}, {"user": of_libsignal}], "kinds": kinds});
+    let body = json!({"users": [{"user": of_mls}, {"user": of_opaque}], "kinds": kinds});
     let reply = node.ok(Request::fetch(path::BUNDLES, "k", &body)).await;
     assert_eq!(reply.body.matches("issued").count(), 4 * limits::DEVICES_PER_USER_MAX);
     let page = include_str!("../../../../../docs/reference/limits.md");

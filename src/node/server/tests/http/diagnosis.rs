@@ -45,7 +45,6 @@ async fn a_diagnosis_says_why_a_sender_gets_no_key_and_writes_nothing() {
     assert_eq!(last_log(), before);
     let expected = ["no_device_list", "sender_limit_reached", "sender_unknown", "pool_low"];
     assert_eq!(kinds(&diagnosis), expected);
-    assert_eq!(diagnosis["limits"]["all_senders"]["left"], 194);
     assert_eq!(diagnose(&world, "?sender=carol").await["limits"]["one_sender"]["left"], 6);
     assert_eq!(fetch(&world, "alice", "6").await, "withheld");
     assert_eq!(fetch(&world, "carol", "7").await, "issued");

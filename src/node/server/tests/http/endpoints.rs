@@ -21,7 +21,7 @@ async fn a_device_registers_and_sees_its_pool() {
     let counts = node.ok(bob.count_with_ids()).await.json();
     pools[0]["ids"] = json!([[1, 3]]);
     assert_eq!(counts["pools"], pools);
-    assert_eq!([&counts["last_write"], &counts["signed_prekey"]], [time, 1]);
+    assert_eq!([&counts["last_write"], &counts["signed_prekey_id"]], [time, 1]);
     assert!(counts["signed_prekey_age_ms"].as_u64().unwrap() < 60_000, "{counts}");
 }
 
@@ -34,8 +34,7 @@ async fn a_fetch_takes_one_prekey_and_its_retry_gets_the_same() {
 
     let first = node.send(fetch("a")).await;
     let bundle = &first.json()["bundles"][0];
-    assert_eq!(bundle["registration"], 1);
-    assert!(bundle["signed_prekey"]["kem"]["signature"].is_string(), "{bundle}");
+    assert_eq!(bundle["installation"], 1);
     assert_eq!(bundle["one_time_prekeys"][0]["prekey"]["id"], 1);
     assert_eq!(bundle["one_time_prekeys"][0]["status"], "issued");
     assert_eq!(first.json()["repeated"], false);

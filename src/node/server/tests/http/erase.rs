@@ -42,7 +42,7 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     let upload = world.bob.add(2).signed(&world.bob);
     let fetch = |key| Request::fetch(world.bob.bundles_path(), key, &json!({})).bearer(&token);
     let erase = erasure(&world).bearer(&erasing).header("Idempotency-Key", "job-1");
-    let registration = world.look().await[0]["devices"][0]["registration"].as_u64();
+    let registration = world.look().await[0]["devices"][0]["installation"].as_u64();
     for request in [&register, &list, &upload, &fetch("old"), &erase] {
         world.node.ok(request.clone()).await;
     }
@@ -65,7 +65,7 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
 
     let mut next = next_owner(&world);
     world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
-    assert!(look().await[0]["registration"].as_u64() > registration);
+    assert!(look().await[0]["installation"].as_u64() > registration);
     world.node.ok(erase).await;
     world.node.refuse_all(old("request_signature_invalid"), look).await;
     world.node.ok(next.put_first_device_list().signed(&next).bearer(&token)).await;

@@ -273,7 +273,8 @@ async fn replies_that_are_not_read_take_no_memory_of_others() {
         node.register(&mut Device::new("bob", number), 2).await;
     }
     let fetch = |client: &str| {
-        let fetch = Request::fetch("/v1/users/bob/bundles", "k", &json!({}));
+        let both_kinds = json!({"kinds": ["x25519", "ml-kem-1024"]});
+        let fetch = Request::fetch("/v1/users/bob/bundles", "k", &both_kinds);
         fetch.header("Oncekey-Caller", client).header("X-Forwarded-For", client)
     };
     let is_served = async || {

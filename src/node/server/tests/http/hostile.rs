@@ -279,8 +279,6 @@ async fn a_bad_fetch_pops_nothing() {
     }
     for (body, code) in [
         (json!({"devices": []}), "limit_exceeded"),
-        (json!({"devices": [1, 1]}), "limit_exceeded"),
-        (json!({"devices": [2, 1]}), "limit_exceeded"),
         (json!({"devices": Vec::from_iter(1..=33)}), "limit_exceeded"),
         (json!({"devices": [1, 4]}), "unknown_device"),
         (json!({"require_opk": "yes"}), "invalid_body"),

@@ -3,6 +3,7 @@
 
 mod access_keys;
 mod admin;
+mod apps;
 mod auth;
 mod backends;
 mod browsers;
@@ -20,6 +21,7 @@ mod import;
 mod key_server;
 mod limits;
 mod metrics;
+mod opaque;
 mod outage;
 mod protocol_page;
 mod proxies;

@@ -53,14 +53,14 @@ async fn one_request_takes_all_that_an_app_of_signal_sends() {
     let published = node.ok(carol.publish_body(&keys).bearer(&token)).await.json();
     let pools = json!([
         {"kind": "x25519", "count": 100, "low_watermark": 50},
-        {"kind": "ml-kem-1024", "count": 100, "low_watermark": 50, "last_resort": 201},
+        {"kind": "ml-kem-1024", "count": 100, "low_watermark": 50, "last_resort_id": 201},
     ]);
     assert_eq!(published, json!({"added": 200, "skipped": 0, "superseded": [], "pools": pools}));
 
     let counts = node.ok(carol.count().bearer(&token)).await.json();
     assert_eq!(counts["pools"], pools);
     assert_eq!(counts["identity_key"], keys["identity_key"]);
-    assert_eq!([&counts["registration_id"], &counts["signed_prekey"]], [4711, 202]);
+    assert_eq!([&counts["registration_id"], &counts["signed_prekey_id"]], [4711, 202]);
 }
 
 #[tokio::test]
@@ -78,7 +78,6 @@ async fn one_fetch_serves_x3dh_beside_pqxdh_with_any_ids() {
     node.ok(new.publish_body(&pqxdh)).await;
 
     let bundles = fetch(&node, &old, &["x25519", "ml-kem-1024"]).await;
-    assert_eq!(bundles[0]["signed_prekey"]["kem"], pqxdh["pools"][1]["last_resort"]);
     assert_eq!(
         bundles[0]["one_time_prekeys"][1]["prekey"],
         pqxdh["pools"][1]["one_time_prekeys"][0]
@@ -87,9 +86,7 @@ async fn one_fetch_serves_x3dh_beside_pqxdh_with_any_ids() {
     {
         assert_eq!(bundles[1].pointer(id).unwrap(), u32::MAX);
     }
-    for absent in ["created", "expires", "kem"] {
-        assert!(bundles[1]["signed_prekey"][absent].is_null());
-    }
+    assert_eq!(bundles[1]["signed_prekey"], x3dh["signed_prekey"]);
 
     let diagnosis = node.ok(Request::get("/v1/users/bob/diagnosis")).await.body;
     assert!(!diagnosis.contains("no_kem_prekey") && !diagnosis.contains("prekey_expired"));
@@ -208,7 +205,7 @@ async fn a_late_publish_says_what_a_later_one_has_superseded_and_adds_the_rest()
 
     // A restored phone has the early keys again.
     node.ok(at(now + 1, bob.publish_body(&early))).await;
-    assert_eq!(count(&node, &bob).await["signed_prekey"], early["signed_prekey"]["id"]);
+    assert_eq!(count(&node, &bob).await["signed_prekey_id"], early["signed_prekey"]["id"]);
 }
 
 #[tokio::test]
@@ -376,8 +373,8 @@ async fn a_full_disk_refuses_new_keys_but_not_a_rotation_or_a_removal() {
         rotation[omitted] = Value::Null;
         node.ok(bob.publish_body(&rotation)).await;
         let counts = count(&node, &bob).await;
-        assert_eq!(counts["signed_prekey"], rotation["signed_prekey"]["id"]);
-        assert_eq!(counts["pools"][1]["last_resort"], rotation["pools"][1]["last_resort"]["id"]);
+        assert_eq!(counts["signed_prekey_id"], rotation["signed_prekey"]["id"]);
+        assert_eq!(counts["pools"][1]["last_resort_id"], rotation["pools"][1]["last_resort"]["id"]);
     }
     node.ok(bob.unlink()).await;
 }

@@ -250,8 +250,8 @@ impl Publisher {
         // Rotate the signed prekey if it is due, or if the servers have lost the current one. That
         // is a request of its own, because servers with a full disk refuse one-time prekeys.
         let mut rotated = None;
-        let is_lost = counts.signed_prekey < core.state().await?.current;
-        let is_due = self.due_in(counts.signed_prekey).await?.is_zero();
+        let is_lost = counts.signed_prekey_id < core.state().await?.current;
+        let is_due = self.due_in(counts.signed_prekey_id).await?.is_zero();
         if rotation == Rotation::Now || is_lost || is_due {
             writer.write(Intent::Rotate).await?;
             rotated = core.state().await?.current;
@@ -266,7 +266,7 @@ impl Publisher {
         let count = before.x25519.count;
         let pools = pools::maintain(writer, before, expired).await?;
 
-        let due = self.due_in(rotated.or(counts.signed_prekey)).await?;
+        let due = self.due_in(rotated.or(counts.signed_prekey_id)).await?;
         Ok(MaintenanceResult {
             rotated,
             added: pools.x25519.count.saturating_sub(count),

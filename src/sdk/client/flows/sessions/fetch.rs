@@ -34,6 +34,10 @@ use crate::{
     keystore::is_account_confirmed,
 };
 
+/// The kinds that every fetch asks for. A bundle has the last-resort KEM prekey only if it is asked
+/// for that kind.
+const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
+
 /// Fetches the bundles of users, and checks them against the [`Directory`].
 #[derive(Clone, Copy)]
 pub(crate) struct Fetcher<'a> {
@@ -162,7 +166,7 @@ impl<'a> Fetcher<'a> {
         let Response { reply, route, attempts } = answer;
         let bundles = Vec::from_iter(reply.bundles.iter().map(|wire| DeviceBundle {
             device: wire.device,
-            registration: wire.registration,
+            installation: wire.installation,
             one_time_prekey_status: wire::one_time_prekey_status(wire),
             one_time_prekey: wire.issued(PreKeyKind::X25519).map(|opk| opk.id),
             bundle: self.verify(&request, &gate, wire),
@@ -230,7 +234,7 @@ impl<'a> Fetcher<'a> {
 
     async fn send(self, request: Request) -> Result<UncheckedFetch, FetchError> {
         let Request { user, devices, idempotency_key, require_opk } = request.clone();
-        let body = json(&Fetch { devices, kinds: self.kinds(), require_opk });
+        let body = json(&Fetch { devices, kinds: KINDS.to_vec(), require_opk });
         let post = |credentials| {
             let call =
                 Call::new(Method::Post, path::user_bundles(&user), body.clone(), credentials);
@@ -254,7 +258,8 @@ impl<'a> Fetcher<'a> {
         let users = Vec::from_iter(
             requests.iter().map(|request| UserFetch { user: request.user.clone(), devices: None }),
         );
-        let body = json(&FetchMany { users, kinds: self.kinds(), require_opk: first.require_opk });
+        let body =
+            json(&FetchMany { users, kinds: KINDS.to_vec(), require_opk: first.require_opk });
         let call = Call::new(Method::Post, path::BUNDLES.to_owned(), body, Credentials::Token);
 
         let idempotency_key = first.idempotency_key.clone();
@@ -268,14 +273,6 @@ impl<'a> Fetcher<'a> {
         let Request { user, idempotency_key, .. } = request;
         let key = idempotency::derive(&self.core.device, idempotency_key, &call.credentials, user);
         Call { idempotency_key: Some(key), ..call }
-    }
-
-    /// The kinds of one-time prekeys that a fetch asks for.
-    fn kinds(self) -> Vec<PreKeyKind> {
-        match self.core.config.one_time_kem_prekeys {
-            0 => vec![PreKeyKind::X25519],
-            _ => vec![PreKeyKind::X25519, PreKeyKind::MlKem1024],
-        }
     }
 
     /// Returns the gate against which the bundles in `answer` are checked. If they do not match the

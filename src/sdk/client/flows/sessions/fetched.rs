@@ -27,7 +27,7 @@ pub struct FetchOptions {
 }
 
 impl FetchOptions {
-    /// The devices as the servers require them: in ascending order, and each once.
+    /// The devices in the order of their bundles: ascending, and each once.
     pub(super) fn sorted_devices(&self) -> Option<Vec<DeviceId>> {
         let mut devices = self.devices.clone()?;
         devices.sort_unstable();
@@ -85,8 +85,8 @@ pub struct UserFetched {
 pub struct DeviceBundle {
     /// The device id, which is unique among the devices of the user.
     pub device: DeviceId,
-    /// Its registration id. A new one means that the device was removed or reinstalled.
-    pub registration: RegistrationId,
+    /// The number of its installation. A new one means that the device was removed or reinstalled.
+    pub installation: RegistrationId,
     /// Whether the server has handed out a one-time prekey, and if not, why.
     pub one_time_prekey_status: OneTimePreKeyStatus,
     /// The one-time prekey that the server handed out, if any.

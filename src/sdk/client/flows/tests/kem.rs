@@ -2,9 +2,7 @@
 
 use oncekey_api::bundle::{BundledPreKey, OneTimePreKeyStatus};
 use oncekey_trust::protocol::wire;
-use oncekey_types::{
-    Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, key::OneTimePreKey, limits,
-};
+use oncekey_types::{Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, limits};
 use oncekey_x3dh::{Failure, ReceivedMessage, Suite, keys::SignedPreKeyPair, responder::OpenError};
 
 use super::*;
@@ -137,15 +135,12 @@ async fn a_message_with_another_kem_id_is_refused_and_uses_up_nothing() {
 
 #[tokio::test]
 async fn a_server_cannot_pass_off_the_last_resort_as_a_one_time_kem_prekey() {
-    let world = world(1);
+    let world = world(0);
     world.published("bob", 1).await;
-    let last_resort = world.server.bundle("bob").signed_prekey.unwrap().kem.unwrap();
-    let key = last_resort.key;
-    let signature = last_resort.signature;
-    let prekey = Some(OneTimePreKey { id: OneTimePreKeyId(1), key, signature });
-    let kind = PreKeyKind::MlKem1024;
-    let status = OneTimePreKeyStatus::Issued;
-    change_kem(&world, move |kem| *kem = BundledPreKey { kind, status, prekey: prekey.clone() });
+    change_kem(&world, |kem| {
+        kem.status = OneTimePreKeyStatus::Issued;
+        kem.prekey = kem.last_resort.take();
+    });
     let refused = refusal(&world.device("alice", 1), "bob").await;
     assert!(matches!(refused, BundleRefused::Invalid(_)), "{refused}");
 }
@@ -245,8 +240,8 @@ async fn a_device_without_a_kem_prekey_is_refused_unless_the_application_allows_
     let signed =
         classic.sign(bob.core.device.identity(), bob.address(), held.created, held.expires, rng);
     world.server.lie(fetched(move |fetched| {
+        fetched.bundles[0].one_time_prekeys.retain(|bundled| !bundled.kind.is_kem());
         let spk = fetched.bundles[0].signed_prekey.as_mut().unwrap();
-        spk.kem = None;
         spk.signature = (*signed.signature.as_bytes()).into();
     }));
     assert_eq!(refusal(&alice, "bob").await, BundleRefused::NotPostQuantum);

@@ -276,7 +276,7 @@ fn list_refusal(error: FetchError) -> DeviceListRefused {
 
 /// The id of the signed prekey that the servers have of a device.
 async fn signed_prekey(client: &Client) -> u32 {
-    client.status().await.unwrap().server.signed_prekey.unwrap().0
+    client.status().await.unwrap().server.signed_prekey_id.unwrap().0
 }
 
 /// A copy of a folder, as a backup program makes one or a crash leaves it.

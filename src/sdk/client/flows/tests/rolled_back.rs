@@ -111,8 +111,8 @@ async fn a_used_kem_prekey_alone_reveals_a_rollback() {
     let config = || Config { one_time_kem_prekeys: 1, ..world.config() };
     let bob = world.device("bob", 1).with_config(config());
     bob.publish(1).await.unwrap();
-    // Dora asks for no KEM prekey, and takes the only other one.
-    fetch(&world.device("dora", 1), "bob").await.unwrap();
+    // This takes the only prekey for X25519, and no KEM prekey.
+    world.server.bundle("bob");
     world.server.back_up();
     open(&bob, &first_message(&world.device("alice", 1).with_config(config()), "bob").await);
     assert_repairs(&world, &bob).await;

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oncekey_api::{Code, Problem, event::Event, keys::PublishKeys};
+use oncekey_api::{Code, Problem, event::Event, keys::PublishKeys, prekey::PreKey};
 use oncekey_http::{Call, Method};
 use oncekey_trust::protocol::TrustDecision;
 use oncekey_types::{
-    ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs,
-    key::OneTimePreKey, limits,
+    ByteString, Epoch, OneTimePreKeyId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs, limits,
 };
 use rusqlite::Connection;
 use tokio::time::Instant;
@@ -87,8 +86,7 @@ async fn a_prekey_that_is_handed_out_but_stays_in_the_pool_stops_no_sync() {
     let PublishKeys { pools, .. } = serde_json::from_slice(&call.body).unwrap();
     let newest = pools.into_iter().flat_map(|pool| pool.one_time_prekeys).last().unwrap();
     let used = newest.id.unwrap();
-    let newest =
-        OneTimePreKey { id: OneTimePreKeyId(used), key: newest.key, signature: newest.signature };
+    let newest = PreKey { id: OneTimePreKeyId(used), key: newest.key, signature: newest.signature };
     world.server.lie(fetched(move |reply| {
         reply.bundles[0].one_time_prekeys[0].prekey = Some(newest.clone())
     }));
@@ -108,7 +106,7 @@ async fn a_device_recovers_by_itself_when_the_servers_stop_lying() {
         vec![counted(|counts| counts.last_write = TimestampMs(0))],
         vec![counted(|counts| counts.last_write = TimestampMs(u64::MAX))],
         vec![counted(|counts| counts.pools.iter_mut().for_each(|pool| pool.ids = None))],
-        vec![counted(|counts| counts.signed_prekey = Some(SignedPreKeyId(u32::MAX)))],
+        vec![counted(|counts| counts.signed_prekey_id = Some(SignedPreKeyId(u32::MAX)))],
         vec![counted(|counts| counts.device_list_seq = Some(Seq(0)))],
         vec![fails(is_count, Code::UnknownDevice), fails(is_registration, Code::StaleWrite)],
         vec![fails(is_count, Code::UnknownUser), fails(is_registration, Code::UserErased)],

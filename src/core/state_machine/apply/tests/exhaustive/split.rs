@@ -13,7 +13,7 @@ use crate::{
     Kind, Ownership,
     command::{Fetch, Ingest, PublishKeys, Release},
     outcome::Refusal,
-    query::{self, Query, QueryResult},
+    query::{self, Listing, Query, QueryResult},
     record::scan::user_in,
     split::PART_BYTES,
 };
@@ -100,7 +100,7 @@ impl Setup {
         self.check_backups(replicas);
         let keys = self.users.iter().cloned().map(|user| {
             let now = UnixSeconds(0);
-            let query = Query::Summary { user, device: DeviceId(1), now, with_ids: false };
+            let query = Query::Summary { user, device: DeviceId(1), now, list: Listing::NOTHING };
             match replicas.answer(&query) {
                 QueryResult::Summary(Some(summary)) => {
                     summary.pools.iter().find(|pool| pool.kind == KIND).map(|pool| pool.count)

@@ -279,7 +279,9 @@ impl Device {
 
 /// Whether `command` has all that a new installation needs.
 fn is_complete(command: &PublishKeys) -> bool {
-    let has_package = |pool: &PoolUpload| pool.kind.is_key_package() && pool.prekeys().count() > 0;
+    let is_opaque = command.identity_key.kind == IdentityKind::Opaque;
+    let has_package =
+        |pool: &PoolUpload| (is_opaque || pool.kind.is_key_package()) && pool.prekeys().count() > 0;
     let has_keys = command.signed_prekey.is_some() || command.pools.iter().any(has_package);
     has_keys
         && command.signed.is_some() == command.authentication().is_some()

@@ -4,9 +4,6 @@ use oncekey_types::{HashRange, UserHash, key::SignedPreKey};
 
 use super::*;
 
-/// A bucket, and what a fetch takes from it, in milliseconds of refill.
-type Bucket = ((UserId, Payer), BucketPolicy, u64);
-
 impl Model {
     pub(super) fn fetch(
         &mut self,
@@ -41,6 +38,7 @@ impl Model {
             for bundle in &mut fetched.bundles {
                 let device = &user.devices[&bundle.device];
                 bundle.info = device.info.clone();
+                bundle.keys_left = device.keys_left();
                 if bundle.registration == device.registration {
                     continue;
                 }
@@ -108,8 +106,9 @@ impl Model {
             let is_valid = |signed: &SignedPreKey| {
                 signed.expires.is_none_or(|expires| wall.to_seconds() < expires)
             };
-            let is_usable =
-                kind.is_key_package() || device.info.signed_prekey.as_ref().is_some_and(is_valid);
+            let is_usable = kind.is_key_package()
+                || device.is_opaque()
+                || device.info.signed_prekey.as_ref().is_some_and(is_valid);
             let has_keys = device.pool(kind).is_some_and(|pool| !pool.keys.is_empty());
             is_usable && old.serves(id) && has_keys
         };
@@ -120,29 +119,48 @@ impl Model {
         let lacks = |id| needed.iter().copied().find(|kind| !has(id, *kind));
         let offers = |id, kind| has(id, kind) && !old.devices[&id].reserves(kind, policy, command);
         let offers_all = |id| needed.iter().all(|kind| offers(id, *kind));
-        let gives =
+        let would_give =
             |id, kind| offers(id, kind) && (offers_all(id) || !command.require_one_time_prekey);
-        let any = requested.iter().any(|id| command.kinds.iter().any(|kind| gives(*id, *kind)));
-        let withheld = any && !self.has_tokens(policy, command);
-        let lacking = lacks(first).filter(|_| !withheld);
-        let without = lacking.or(command.kinds.first().copied()).filter(|_| withheld || !any);
-        if let Some(kind) = without.filter(|_| command.require_one_time_prekey) {
-            let withheld = lacking.is_none();
+
+        // Each device that would give a key needs a token of its own.
+        let mut granted = BTreeMap::new();
+        for &id in &requested {
+            let giving = Vec::from_iter(command.kinds.iter().filter(|kind| would_give(id, **kind)));
+            let is_rationed = |kind: &&PreKeyKind| {
+                old.devices[&id].pool(**kind).is_some_and(|pool| pool.is_rationed)
+            };
+            let charge = charge(policy, command, id, giving.iter().any(is_rationed));
+            let has_token = charge.as_ref().is_none_or(|(key, cost)| {
+                self.deficit(key) + cost
+                    <= u64::from(policy.per_caller.capacity) * policy.per_caller.refill_ms
+            });
+            if !giving.is_empty() && has_token {
+                granted.insert(id, charge);
+            }
+        }
+        let gives = |id, kind| would_give(id, kind) && granted.contains_key(&id);
+
+        if command.require_one_time_prekey
+            && granted.is_empty()
+            && let Some(kind) = lacks(first).or(needed.first().copied())
+        {
+            let withheld = lacks(first).is_none();
             return Err(Refusal::OneTimePreKeyRequired { device: first, kind, withheld });
         }
-        if any && !withheld {
-            self.take_tokens(policy, command);
+        for (key, cost) in granted.values().flatten() {
+            self.deficits.insert(key.clone(), (self.deficit(key) + cost, now));
         }
+
         let user = self.users.get_mut(&command.user).expect("was found");
         let mut bundles = Vec::new();
         for id in requested {
             let device = user.devices.get_mut(&id).expect("was found");
             let mut pop = |kind: PreKeyKind| {
-                if gives(id, kind) && !withheld {
+                if gives(id, kind) {
                     let (prekey, _) = device.pool_mut(kind).keys.remove(0);
                     user.handed_out.insert(prekey.key.clone());
                     OneTimePreKeyResult::Issued(prekey)
-                } else if withheld || has(id, kind) {
+                } else if has(id, kind) {
                     OneTimePreKeyResult::Withheld
                 } else {
                     OneTimePreKeyResult::Exhausted
@@ -155,6 +173,7 @@ impl Model {
                 registration,
                 info: device.info.clone(),
                 one_time_prekeys,
+                keys_left: device.keys_left(),
             });
         }
         let device_list_seq = user.lists.last().map(|list| list.seq);
@@ -168,38 +187,30 @@ impl Model {
         Ok(Outcome::Fetched(fetched))
     }
 
-    fn has_tokens(&self, policy: &Policy, command: &Fetch) -> bool {
-        buckets(policy, command).into_iter().all(|(key, bucket, cost)| {
-            self.deficit(&key) + cost <= u64::from(bucket.capacity) * bucket.refill_ms
-        })
-    }
-
-    fn take_tokens(&mut self, policy: &Policy, command: &Fetch) {
-        for (key, _, cost) in buckets(policy, command) {
-            let deficit = self.deficit(&key) + cost;
-            self.deficits.insert(key, (deficit, self.time));
-        }
-    }
-
-    fn deficit(&self, key: &(UserId, Payer)) -> u64 {
+    fn deficit(&self, key: &(UserId, Bucket)) -> u64 {
         let (deficit, since) = self.deficits.get(key).copied().unwrap_or((0, self.time));
         deficit.saturating_sub(self.time - since)
     }
 }
 
-fn buckets(policy: &Policy, command: &Fetch) -> Vec<Bucket> {
-    let of = |payer| (command.user.clone(), payer);
-    let Policy { per_caller, per_target, .. } = *policy;
-    let own = match &command.caller {
-        Caller::Identified(caller) => {
-            let share = if command.kinds.iter().all(|kind| kind.is_key_package()) { 5 } else { 1 };
-            Some((of(Payer::Identified(caller.clone())), per_caller, per_caller.refill_ms / share))
-        }
-        Caller::Anonymous(_) => Some((of(Payer::Anonymous), per_target, 2 * per_target.refill_ms)),
-        Caller::Backend => None,
+/// The bucket that a fetch of the device `target` is charged to, if any, and what it takes from it
+/// in milliseconds of refill.
+fn charge(
+    policy: &Policy,
+    command: &Fetch,
+    target: DeviceId,
+    is_rationed: bool,
+) -> Option<((UserId, Bucket), u64)> {
+    let share = if command.kinds.iter().all(|kind| kind.is_key_package()) { 5 } else { 1 };
+    let (caller, calling, share) = match command.caller.clone() {
+        Caller::Identified(caller) => (Some(caller), None, share),
+        Caller::Backend(Some(OnBehalfOf { user, device })) => (Some(user), device, share),
+        Caller::Anonymous(_) if is_rationed => (None, None, 16),
+        Caller::Anonymous(_) | Caller::Backend(None) => return None,
     };
-    let both = own.into_iter().chain([(of(Payer::All), per_target, per_target.refill_ms)]);
-    both.filter(|(_, bucket, _)| is_on(*bucket)).collect()
+
+    let key = (command.user.clone(), Bucket { caller, calling, target });
+    is_on(policy.per_caller).then_some((key, policy.per_caller.refill_ms / share))
 }
 
 fn is_on(bucket: BucketPolicy) -> bool {
@@ -209,8 +220,13 @@ fn is_on(bucket: BucketPolicy) -> bool {
 impl Device {
     /// Whether the next key of this `kind` is kept for other callers than that of `command`.
     fn reserves(&self, kind: PreKeyKind, policy: &Policy, command: &Fetch) -> bool {
-        let Pool { keys, filled, .. } = self.pool(kind).expect("has keys");
-        let is_limited = matches!(command.caller, Caller::Anonymous(_)) && is_on(policy.per_target);
-        is_limited && (keys.len() == 1 || 2 * keys.len() as u32 <= *filled)
+        let Pool { keys, filled, is_rationed, .. } = self.pool(kind).expect("has keys");
+        let is_limited = matches!(command.caller, Caller::Anonymous(_)) && is_on(policy.per_caller);
+        *is_rationed && is_limited && (keys.len() == 1 || 2 * keys.len() as u32 <= *filled)
+    }
+
+    fn keys_left(&self) -> Vec<(PreKeyKind, u32)> {
+        let is_used = |pool: &&Pool| pool.kind == PreKeyKind::X25519 || pool.uploads > 0;
+        self.pools.iter().filter(is_used).map(|pool| (pool.kind, pool.keys.len() as u32)).collect()
     }
 }

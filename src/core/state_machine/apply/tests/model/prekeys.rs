@@ -1,6 +1,6 @@
 //! How the model takes the prekeys of a publish.
 
-use oncekey_types::key::{KemPreKey, SignedPreKey};
+use oncekey_types::key::SignedPreKey;
 
 use super::*;
 
@@ -91,9 +91,7 @@ impl Publishing<'_> {
             self.admit_reusable(&kem.key, part)?;
         }
 
-        // Only in Oncekey's format does a signed prekey bring its KEM prekey.
-        let kem = new.kem.clone().or(old.and_then(|old| old.kem));
-        self.device.info.signed_prekey = Some(SignedPreKey { kem, ..new.clone() });
+        self.device.info.signed_prekey = Some(new.clone());
         self.device.pool_mut(PreKeyKind::X25519);
         if differs {
             self.device.signed_at = wall;
@@ -104,13 +102,10 @@ impl Publishing<'_> {
     /// Returns whether the last-resort prekey has changed.
     fn rotate_last_resort(&mut self, pool: usize, new: &LastResort) -> Result<bool, Refusal> {
         let part = PublishPart::LastResort { pool };
-        let OneTimePreKey { id, key, signature } = new.prekey.clone();
         let mut info = self.device.info.clone();
-        match &mut info.signed_prekey {
-            Some(signed) => signed.kem = Some(KemPreKey { id: Some(id), key, signature }),
-            None => info.last_resort = vec![new.clone()],
-        }
-        let differs = info != self.device.info;
+        let differs = !info.last_resort.contains(new);
+        info.last_resort.retain(|other| other.kind != new.kind);
+        info.last_resort.push(new.clone());
 
         let by = self.latest_upload(new.kind, |other| other.last_resort.is_some());
         if by > self.time {
@@ -132,6 +127,7 @@ impl Publishing<'_> {
         let mut new_ids = Vec::new();
         if let Some(new) = &upload.last_resort
             && self.rotate_last_resort(pool, new)?
+            && !self.device.is_opaque()
         {
             new_ids.push(new.prekey.id);
         }
@@ -177,7 +173,7 @@ impl Publishing<'_> {
             }
         }
 
-        let is_overwritten = |id| !kind.is_key_package() && new_ids.contains(&id);
+        let is_overwritten = |id| self.device.has_id(kind, id) && new_ids.contains(&id);
         let is_dropped = |(prekey, added): &(OneTimePreKey, TimestampMs)| {
             is_replaced(*added) || is_overwritten(prekey.id)
         };
@@ -203,6 +199,7 @@ impl Publishing<'_> {
             stored.keys.extend(entering.into_iter().map(|prekey| (prekey, time)));
             stored.filled = count + given;
             stored.uploads += 1;
+            stored.is_rationed = upload.rationed;
         }
         if has_pool {
             *self.device.pool_mut(kind) = stored;
@@ -218,7 +215,7 @@ impl Publishing<'_> {
         may_enter: bool,
         part: PublishPart,
     ) -> Result<Option<TimestampMs>, Refusal> {
-        if pool.kind.is_key_package() {
+        if !self.device.has_id(pool.kind, prekey.id) {
             return Ok(None);
         }
 
@@ -228,8 +225,9 @@ impl Publishing<'_> {
             return Ok(Some(by));
         }
 
-        let kem = self.device.info.signed_prekey.as_ref().and_then(|signed| signed.kem.as_ref());
-        let has_id = pool.kind.is_kem() && kem.is_some_and(|kem| kem.id == Some(prekey.id));
+        let mut last_resort = self.device.info.last_resort.iter();
+        let has_id = last_resort.any(|key| key.kind == pool.kind && key.prekey.id == prekey.id)
+            && !self.device.is_opaque();
         let by = self.latest_upload(pool.kind, |other| other.last_resort.is_some());
         if !may_enter || !has_id {
             Ok(None)
@@ -238,5 +236,12 @@ impl Publishing<'_> {
         } else {
             Err(Refusal::IdOfLastResort { part, id: prekey.id })
         }
+    }
+}
+
+impl Device {
+    /// Whether a key of this `kind` is known to the app by its `id`.
+    fn has_id(&self, kind: PreKeyKind, id: OneTimePreKeyId) -> bool {
+        if self.is_opaque() { id.0 > 0 } else { !kind.is_key_package() }
     }
 }

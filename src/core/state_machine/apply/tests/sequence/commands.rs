@@ -20,11 +20,13 @@ enum Format {
     Mls,
     Oncekey,
     Libsignal,
+    Opaque,
 }
 
 impl Format {
     fn of(identity_key: &IdentityKey) -> Self {
-        [Self::Mls, Self::Oncekey, Self::Libsignal][usize::from(identity_key.key.0[0]) % 3]
+        let formats = [Self::Mls, Self::Oncekey, Self::Libsignal, Self::Opaque];
+        formats[usize::from(identity_key.key.0[0]) % formats.len()]
     }
 
     fn kinds(self) -> &'static [PreKeyKind] {
@@ -32,7 +34,7 @@ impl Format {
     }
 
     fn has_last_resort(self, kind: PreKeyKind) -> bool {
-        self != Self::Oncekey && kind != PreKeyKind::X25519
+        self == Self::Opaque || self != Self::Oncekey && kind != PreKeyKind::X25519
     }
 }
 
@@ -90,7 +92,11 @@ impl Run {
         match (number, self.model.access_key(user)) {
             (0 | 1, _) => Caller::Identified(CallerId::new(format!("caller-{number}")).unwrap()),
             (2, Some(current)) => Caller::Anonymous(current.hash),
-            (4, _) => Caller::Backend,
+            (4, _) => Caller::Backend(None),
+            (5 | 6, _) => {
+                let device = (number == 6).then_some(DeviceId(1));
+                Caller::Backend(Some(OnBehalfOf { user: "caller-0".parse().unwrap(), device }))
+            }
             _ => Caller::Anonymous(AccessKey::from_bytes([0; 16]).hash_for(user)),
         }
     }
@@ -143,6 +149,7 @@ impl Run {
             command.pools.push(PoolUpload {
                 kind,
                 replace: pool.replace,
+                rationed: pool.rationed,
                 one_time_prekeys: pool.keys.iter().map(|key| self.prekey(owner, *key)).collect(),
                 expires: Vec::new(),
                 last_resort: reusable.map(|prekey| LastResort { prekey, ..last_resort(kind, 0) }),
@@ -183,9 +190,13 @@ impl Run {
         let format = owner.device.min(2) as u8 + owner.user as u8 + u8::from(has_other_identity);
         let erasures = if matches!(holder, Holder::FirstOwner) { 0 } else { self.erasures(owner) };
         let key = [format, erasures].into();
+        let mut identity_key = IdentityKey { kind: IdentityKind::Ed25519, key };
+        if Format::of(&identity_key) == Format::Opaque {
+            identity_key.kind = IdentityKind::Opaque;
+        }
         let mut keys = ListedDevice {
             device,
-            identity_key: IdentityKey { kind: IdentityKind::Ed25519, key },
+            identity_key,
             authentication_key: [owner.device as u8, has_other_key.into()].into(),
         };
 
@@ -228,7 +239,7 @@ impl Run {
             signed.expires = Some(UnixSeconds(self.date / 1000 - 10 + lifetime));
 
             let OneTimePreKey { key, signature, .. } = self.prekey(owner, kem);
-            signed.kem = Some(key::KemPreKey { id: None, key, signature });
+            signed.kem = Some(key::KemPreKey { key, signature });
         }
         signed
     }

@@ -64,7 +64,7 @@ pub(super) enum Act {
         devices: Option<Vec<u32>>,
         kinds: Vec<PreKeyKind>,
         /// 0 and 1 have names. 2 has the current access key, and 3 the key with the number 0. 4 is
-        /// the backend.
+        /// the backend, which fetches for caller 0 as 5, and for a device of that caller as 6.
         caller: u8,
         idempotency_key: u8,
         require: bool,
@@ -125,6 +125,7 @@ pub(super) enum Holder {
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     pub(super) replace: bool,
+    pub(super) rationed: bool,
     pub(super) keys: Vec<Key>,
     pub(super) last_resort: Option<Key>,
 }
@@ -205,7 +206,8 @@ pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
 
 fn first_publish(holder: Holder) -> Publish {
     let key = |id| Key { id, back: None };
-    let pool = Pool { replace: false, keys: (1..5).map(key).collect(), last_resort: None };
+    let pool =
+        Pool { replace: false, rationed: true, keys: (1..5).map(key).collect(), last_resort: None };
     Publish {
         mode: PublishMode::Register,
         holder,
@@ -261,7 +263,7 @@ fn act() -> impl Strategy<Value = Act> {
 
     let kinds = prop_oneof![1 => Just(KINDS.to_vec()), 2 => subsequence(KINDS.to_vec(), 0..=3)];
     let devices = option::weighted(0.3, vec(1..=DEVICES, 0..3));
-    let caller = prop_oneof![6 => 0u8..2, 3 => Just(2), 2 => 3u8..5];
+    let caller = prop_oneof![6 => 0u8..2, 3 => Just(2), 3 => 3u8..7];
     let fetch = (0..USERS.len(), devices, kinds, caller, 0u8..12, weighted(0.3)).prop_map(
         |(user, devices, kinds, caller, idempotency_key, require)| Act::Fetch {
             user,
@@ -285,8 +287,14 @@ fn publish() -> impl Strategy<Value = Publish> {
     let key = |known| {
         (0..10u32, option::weighted(known, 0..25u32)).prop_map(|(id, back)| Key { id, back })
     };
-    let pool = (weighted(0.25), vec(key(0.35), 0..6), option::weighted(0.3, key(0.15)))
-        .prop_map(|(replace, keys, last_resort)| Pool { replace, keys, last_resort });
+    let pool =
+        (weighted(0.25), weighted(0.7), vec(key(0.35), 0..6), option::weighted(0.3, key(0.15)))
+            .prop_map(|(replace, rationed, keys, last_resort)| Pool {
+                replace,
+                rationed,
+                keys,
+                last_resort,
+            });
     let prekeys =
         (option::weighted(0.7, (key(0.15), key(0.05))), vec(option::weighted(0.7, pool), 2));
 

@@ -61,7 +61,7 @@ async fn a_server_that_swaps_spk_or_opk_is_a_signature_error_at_alice() {
     assert_eq!(refused, BundleRefused::Invalid(BundleError::SignedPreKeySignature));
     world.server.be_honest();
     world.server.lie(fetched(move |reply| {
-        reply.bundles[0].one_time_prekeys = own.one_time_prekeys.clone()
+        reply.bundles[0].one_time_prekeys[0] = own.one_time_prekeys[0].clone()
     }));
     let refused = refusal(&alice, "bob").await;
     assert_eq!(refused, BundleRefused::Invalid(BundleError::OneTimePreKeySignature));
@@ -107,8 +107,10 @@ async fn a_server_that_replays_an_old_spk_is_refused_as_soon_as_it_has_expired()
     let (world, alice, bob) = alice_and_bob().await;
     let mut old = None;
     world.server.lie(fetched(move |reply| {
-        let spk = reply.bundles[0].signed_prekey.as_mut().unwrap();
-        spk.clone_from(old.get_or_insert_with(|| spk.clone()));
+        let bundle = &mut reply.bundles[0];
+        let old = old.get_or_insert_with(|| bundle.clone());
+        bundle.signed_prekey = old.signed_prekey.clone();
+        bundle.one_time_prekeys[1] = old.one_time_prekeys[1].clone();
     }));
     first_message(&alice, "bob").await;
     world.clock.pass_days(7);
