@@ -44,9 +44,9 @@ pub(crate) fn begin_session(
 }
 
 /// Leaves out the one-time prekey of X25519, which an attacker does not need.
-pub(crate) fn parse_bundle(owner: &Device, fetched: oncekey_api::bundle::Bundle) -> Bundle {
+pub(crate) fn parse_bundle(owner: &Device, fetched: &oncekey_api::bundle::Bundle) -> Bundle {
     let signature = |bytes: &ByteString| Signature::from_bytes(bytes.to_array().unwrap());
-    let signed = fetched.signed_prekey.clone().unwrap();
+    let signed = fetched.signed_prekey.as_ref().unwrap();
     let (id, kind, kem) = match fetched.issued(PreKeyKind::MlKem1024) {
         Some(kem) => (KemPreKeyId::one_time(kem.id), KemPreKeyKind::OneTime, kem),
         None => {

@@ -52,7 +52,7 @@ fn file(data: &[u8]) {
 
 pub(crate) fn backups() -> Vec<Vec<u8>> {
     let manifest = serde_json::json!({
-        "format": 8, "backup": "09".repeat(16), "cluster": "test", "cluster_id": "c1", "epoch": 1,
+        "format": 9, "backup": "09".repeat(16), "cluster": "test", "cluster_id": "c1", "epoch": 1,
         "without_quorum": false, "cluster_version": 1,
         "taken_ms": NOW, "program": "0.1.0",
         "members": [{"id": 1, "peer": "a:1", "public": "a:2"}],

@@ -26,7 +26,7 @@ use oncekey_types::{NodeId, UserId, limits::PUBLISH_MAX_BYTES};
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::support::{LIMIT, device, file, installed, nodes, small};
+use crate::support::{LIMIT, device, file, installed, nodes};
 
 /// Answers that clients wait for in each phase.
 const ANSWERS: usize = 50;
@@ -69,7 +69,7 @@ async fn clients_go_on(
     command: impl FnOnce(&Path) -> Result<Command>,
 ) -> Result<()> {
     let port = Port::any()?;
-    let mut cluster = small()
+    let mut cluster = oncekey_harness::builder()
         .tls()
         .authenticated()
         .set("auth.allowed_hosts", vec![port.address().to_string()])

@@ -3,10 +3,7 @@
 use std::{path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
-use oncekey_harness::{
-    Cluster,
-    support::{LIMIT, small},
-};
+use oncekey_harness::{Cluster, support::LIMIT};
 use oncekey_local::binary;
 use tokio::{process::Command, time::timeout};
 
@@ -29,7 +26,7 @@ async fn run(cluster: &Cluster, example: &Path) -> Result<String> {
 
 #[tokio::test]
 async fn the_handshake_alone_gives_both_sides_the_same_start_for_a_ratchet() -> Result<()> {
-    let cluster = small().start().await?;
+    let cluster = oncekey_harness::builder().start().await?;
     let text = run(&cluster, &binary::built("handshake")?).await?;
     ensure!(text.contains("/1 writes: hello, bob"), "{text}");
     let start = |whose: &str| text.lines().find_map(|line| line.strip_prefix(whose));

@@ -77,6 +77,7 @@ pub struct Fetched {
     /// Set only if no quorum was reachable, so that the reply may be stale. It is the time at which
     /// the replica was last known to be up to date, or 0 if its node has not heard from a leader
     /// since it started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<TimestampMs>,
 }
 

@@ -151,6 +151,8 @@ pub struct Bundle {
     /// How many keys are left in the device's pools now. It leaves out the kinds of which the
     /// device publishes no one-time prekeys.
     pub keys_left: Vec<(PreKeyKind, u32)>,
+    /// Whether the device has published nothing for two weeks, as after its app was uninstalled.
+    pub is_abandoned: bool,
 }
 
 impl Bundle {

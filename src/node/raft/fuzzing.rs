@@ -143,7 +143,7 @@ const IDENTITY: &[u8] = br#"{
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 1918458128
+  "checksum": 189358768
 }"#;
 
 fn stored(record: &impl Serialize) -> Option<Vec<u8>> {

@@ -241,7 +241,7 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
         Forgery::Message | Forgery::EmptyMessage | Forgery::UndecryptableMessage => {
             let fetched =
                 world.servers.bundle(&world.installs[to].address, &[PreKeyKind::MlKem1024]).await?;
-            let bundle = forger::parse_bundle(&world.installs[to].keys, fetched);
+            let bundle = forger::parse_bundle(&world.installs[to].keys, &fetched);
             let id = world.compose(from, &[world.user(to)]);
             let content = Content { id: &id, body: &world.ledger.messages[&id].body };
             let content = (forgery == Forgery::Message).then_some(content);

@@ -14,7 +14,7 @@ use oncekey_types::{NodeId, TimestampMs};
 use serde_json::{Value, json};
 
 use super::{page::Page, shell::Shell};
-use crate::support::{LIMIT, small};
+use crate::support::LIMIT;
 
 pub(super) const PAGE: &str = "docs/operate/import.md";
 
@@ -30,7 +30,7 @@ fn line(user: &str, protocol: Protocol, keys: usize) -> Result<Value> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_is_rehearsed_and_resumed_and_reports_the_keys_that_it_leaves_out() -> Result<()>
 {
-    let cluster = small().start().await?;
+    let cluster = oncekey_harness::builder().start().await?;
     let mut page = Page::read(PAGE)?;
     let mut shell = Shell::new()?;
     shell.export("ADMIN", admins(&cluster));

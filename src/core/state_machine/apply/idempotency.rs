@@ -24,7 +24,7 @@ use crate::{
     outcome::{Bundle, Fetched, OneTimePreKeyResult, Refusal},
     record::{
         Kind,
-        account::{Account, AccountRecordKey, DeviceEntry},
+        account::{Account, AccountRecordKey},
         device::{Device, DeviceKey},
         idempotency::{IdempotencyQueue, IdempotencyRecord, IdempotencyRecordKey, Taken},
         missing,
@@ -266,8 +266,10 @@ impl<S: StateRead> Machine<'_, S> {
         });
         let one_time_prekeys = one_time_prekeys.collect::<Result<_, ApplyFault>>()?;
 
-        let keys_left = account.entry(device).map(DeviceEntry::keys_left).unwrap_or_default();
-        Ok(Bundle { device, registration, info, one_time_prekeys, keys_left })
+        let entry = account.entry(device).ok_or_else(|| missing(Kind::Device))?;
+        let keys_left = entry.keys_left();
+        let is_abandoned = entry.is_abandoned(self.wall.to_seconds());
+        Ok(Bundle { device, registration, info, one_time_prekeys, keys_left, is_abandoned })
     }
 
     /// Ends a batch that had this number of `commands`: appends its record to the queue, and

@@ -19,6 +19,9 @@ use super::{
 };
 use crate::{command::DeviceList, outcome::AccountKeyReset};
 
+/// The longest time that a device in use stays without a publish.
+const ABANDONED_AFTER_S: u64 = 14 * 24 * 60 * 60;
+
 /// The storage key of a user's account.
 pub(crate) struct AccountRecordKey<'a>(pub(crate) &'a UserId);
 
@@ -105,6 +108,10 @@ impl DeviceEntry {
     pub(crate) fn serves(&self, kind: PreKeyKind, now: UnixSeconds) -> bool {
         let lacks_signed_prekey = kind.needs_signed_prekey() && self.signed_prekey_expires <= now;
         self.is_listed && !lacks_signed_prekey
+    }
+
+    pub(crate) fn is_abandoned(&self, now: UnixSeconds) -> bool {
+        now.0.saturating_sub(self.last_active.0) > ABANDONED_AFTER_S
     }
 
     /// How many keys each pool has, without the pools that have only ever had a last-resort prekey.

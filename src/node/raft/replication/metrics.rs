@@ -55,6 +55,9 @@ pub struct OneTimePreKeys {
     pub issued: Counter,
     /// The pool was empty.
     pub exhausted: Counter,
+    /// The pool was empty, but its device seems to be out of use. Every service has such devices,
+    /// so they are no reason for an alarm.
+    pub abandoned: Counter,
     /// A limit was reached.
     pub withheld: Counter,
 }
@@ -150,6 +153,9 @@ impl ShardMetrics {
             let counts = &self.one_time_prekeys[position(*kind)];
             match result {
                 OneTimePreKeyResult::Issued(_) => counts.issued.increment(),
+                OneTimePreKeyResult::Exhausted if bundle.is_abandoned => {
+                    counts.abandoned.increment()
+                }
                 OneTimePreKeyResult::Exhausted => counts.exhausted.increment(),
                 OneTimePreKeyResult::Withheld => counts.withheld.increment(),
             }

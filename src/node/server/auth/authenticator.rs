@@ -8,13 +8,13 @@ use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_api::{Code, Problem, header, keys::PublishKeys};
 use oncekey_raft::Node;
 use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
-use oncekey_types::{ByteString, CallerId, limits};
+use oncekey_types::{ByteString, CallerId};
 
 use super::{
     backends::{Backends, has_backend_key},
     permission::{
         AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RemovePermission, ReportPermission, backend_for,
+        ErasePermission, KeysPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
     verifier::Verifier,
@@ -27,7 +27,7 @@ use crate::{
     },
     limits::{
         addresses::ClientAddress,
-        rate_limit::{Budgets, RateLimit, RequestBudgets},
+        rate_limit::{RateLimit, RequestBudgets},
     },
     tls::Certificates,
 };
@@ -52,9 +52,6 @@ pub(crate) enum Authenticator {
 
 impl Authenticator {
     pub(crate) async fn start(config: &Config, node: &Node) -> Result<Self, KeysError> {
-        let callers = RateLimit::new("caller", "the caller has", config.http.caller_units);
-        let budgets = Arc::new(Budgets::new(callers, limits::CALLERS_REMEMBERED_MAX));
-
         let verifier = match config.auth.clone() {
             Auth::Open => {
                 tracing::warn!("auth.mode is open: anyone who can connect has full access");
@@ -62,12 +59,11 @@ impl Authenticator {
             }
             Auth::BackendsOnly => None,
             Auth::Tokens(settings) => {
-                let budgets = Arc::clone(&budgets);
-                Some(Box::new(Verifier::start(settings, node.clone(), config.http, budgets).await?))
+                Some(Box::new(Verifier::start(settings, node.clone(), config.http).await?))
             }
         };
 
-        let backends = Backends { key_hashes: config.backend_keys.clone(), budgets };
+        let backends = Backends { key_hashes: config.backend_keys.clone() };
         Ok(Self::Required { backends, verifier })
     }
 
@@ -102,9 +98,8 @@ impl Authenticator {
     /// Returns the rate limits that authentication applies, for the metrics.
     pub(crate) fn limits(&self) -> &[Arc<RateLimit>] {
         match self {
-            Self::Open => &[],
             Self::Required { verifier: Some(verifier), .. } => &verifier.limits,
-            Self::Required { backends, .. } => std::slice::from_ref(&backends.budgets.limit),
+            Self::Required { verifier: None, .. } | Self::Open => &[],
         }
     }
 
@@ -206,7 +201,7 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
     match action {
         Action::Read => {
             let caller = match on_behalf_of(head)? {
-                Some(sender) => backend_for(&sender)?,
+                Some(sender) => Caller::Backend(Some(sender)),
                 None => Caller::Identified(caller()?),
             };
             head.extensions.insert(caller);

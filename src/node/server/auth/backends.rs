@@ -8,28 +8,19 @@
 //! A backend cannot write for a user whose devices sign their requests. The state machine enforces
 //! that.
 
-use std::sync::Arc;
-
 use axum::http::request::Parts;
 use oncekey_api::{Code, Problem, header::BACKEND_KEY_PREFIX};
 use oncekey_state_machine::command::{Caller, Credentials, Token};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    permission::{
-        Action, Authenticated, ErasePermission, KeysPermission, RemovePermission, backend_for,
-    },
-    tokens::{BudgetOwner, bearer_token},
+    permission::{Action, Authenticated, ErasePermission, KeysPermission, RemovePermission},
+    tokens::bearer_token,
 };
-use crate::{
-    http::extract::{Sender, on_behalf_of},
-    limits::rate_limit::Budgets,
-};
+use crate::http::extract::on_behalf_of;
 
 pub(crate) struct Backends {
     pub(super) key_hashes: Vec<[u8; 32]>,
-    /// The budgets of all users and devices.
-    pub(super) budgets: Arc<Budgets<BudgetOwner>>,
 }
 
 /// Whether the request claims to come from a backend.
@@ -47,16 +38,12 @@ impl Backends {
         self.check_key(bearer_token(head)?)?;
 
         let token = Token::Backend;
-        let mut budget = None;
         match action {
-            // A request on behalf of a user counts as that user's own. So it has the user's limits,
-            // and a fetch through the backend can be retried with the user's token, or the other
-            // way round.
+            // A fetch on behalf of a user counts as that user's own. So it has the user's limit on
+            // one-time prekeys, and can be retried with the user's token, or the other way round.
             Action::Read => {
-                let sender = on_behalf_of(head)?;
-                let caller = sender.as_ref().map_or(Ok(Caller::Backend(None)), backend_for)?;
+                let caller = Caller::Backend(on_behalf_of(head)?);
                 head.extensions.insert(caller);
-                budget = sender.map(|sender| self.budgets.of(&budget_owner(sender)));
             }
             Action::Keys(user, device) => {
                 head.extensions.insert(KeysPermission::unsigned(user, device));
@@ -75,7 +62,7 @@ impl Backends {
             }
         }
 
-        Ok(Authenticated { budget, is_backend: true, ..Authenticated::default() })
+        Ok(Authenticated { is_backend: true, ..Authenticated::default() })
     }
 
     fn check_key(&self, key: &str) -> Result<(), Problem> {
@@ -94,14 +81,5 @@ impl Backends {
             return Err(Problem::new(Code::TokenInvalid, detail));
         }
         Ok(())
-    }
-}
-
-/// A device that the backend names has the budget of that device's tokens, so that each device of a
-/// user can write to a large group.
-fn budget_owner(Sender { user, device }: Sender) -> BudgetOwner {
-    match device {
-        Some(device) => BudgetOwner::DeviceToken(user, device),
-        None => BudgetOwner::User(user),
     }
 }

@@ -12,7 +12,7 @@ use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
-    command::{Caller, Credentials, OnBehalfOf, Signer, Token},
+    command::{Caller, Credentials, Signer, Token},
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::signature::{SignedRequest, check_body};
 use crate::{
     http::{
-        extract::{Params, Sender},
+        extract::Params,
         reply::{Rejection, internal, unanswered},
     },
     limits::rate_limit::Budget,
@@ -162,18 +162,8 @@ impl Authenticated {
 
 /// Allows a request to fetch bundles and read users as `user`.
 pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
-    caller_id(user).map(Caller::Identified)
-}
-
-/// The caller of a backend's request on behalf of `sender`.
-pub(super) fn backend_for(sender: &Sender) -> Result<Caller, Problem> {
-    let on_behalf_of = OnBehalfOf { user: caller_id(&sender.user)?, device: sender.device };
-    Ok(Caller::Backend(Some(on_behalf_of)))
-}
-
-fn caller_id(user: &UserId) -> Result<CallerId, Problem> {
     // This cannot fail, because a caller's id may be as long as a user's.
-    CallerId::new(user.as_str()).map_err(|_| internal())
+    CallerId::new(user.as_str()).map(Caller::Identified).map_err(|_| internal())
 }
 
 /// Allows a request to publish and count the keys of one device. A publish must also pass

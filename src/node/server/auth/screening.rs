@@ -215,7 +215,7 @@ impl Screening {
         RequestBudgets {
             caller: Some(self.replays.of(&(first.owner, sender))),
             address,
-            ..RequestBudgets::default()
+            token_left: None,
         }
     }
 

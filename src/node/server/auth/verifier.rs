@@ -18,7 +18,7 @@ use oncekey_state_machine::{
     command::{Credentials, Signer, Token},
     outcome::Refusal,
 };
-use oncekey_types::{ByteString, DeviceId, NodeId, UserId};
+use oncekey_types::{ByteString, DeviceId, NodeId, UserId, limits::CALLERS_REMEMBERED_MAX};
 use tokio::time::Instant;
 
 use super::{
@@ -65,9 +65,9 @@ impl Verifier {
         settings: Box<auth::Tokens>,
         node: Node,
         http: Http,
-        budgets: Arc<Budgets<BudgetOwner>>,
     ) -> Result<Self, KeysError> {
-        let callers = Arc::clone(&budgets.limit);
+        let callers = RateLimit::new("caller", "the caller has", http.caller_units);
+        let budgets = Arc::new(Budgets::new(Arc::clone(&callers), CALLERS_REMEMBERED_MAX));
         let (screening, [replays, address_replays, unknown_signatures]) =
             Screening::new(node.clone(), &http, Arc::clone(&budgets));
         let clock = node.environment().clock.clone();

@@ -18,7 +18,7 @@ const BURST_MIN_UNITS: u32 = 2000;
 /// At a high rate, the burst is this many seconds of it.
 const BURST_S: u32 = 10;
 /// An address may save up for much longer, because the people behind it often act together. A class
-/// that installs an app publishes 230 KiB for each phone within a minute.
+/// that installs an app publishes over 100 KiB for each phone within a minute.
 const ADDRESS_BURST_S: u32 = 300;
 
 /// The limits and timeouts of the listeners.

@@ -96,7 +96,8 @@ impl AsyncWrite for BoundedStream {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use futures_util::FutureExt as _;
     use tokio::{

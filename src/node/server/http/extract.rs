@@ -14,8 +14,8 @@ use oncekey_api::{
     path,
     user::REFUSE_UNKNOWN,
 };
-use oncekey_state_machine::query::Listing;
-use oncekey_types::{DeviceId, IdempotencyKey, TimestampMs, UserId};
+use oncekey_state_machine::{command::OnBehalfOf, query::Listing};
+use oncekey_types::{CallerId, DeviceId, IdempotencyKey, TimestampMs, UserId};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -133,9 +133,9 @@ pub(crate) fn listing(uri: &Uri) -> Result<Listing, Problem> {
         let detail = format!("expected ?list= with {LIST_IDS}, {LIST_REUSABLE_KEYS} or both");
         Problem::new(Code::MalformedQuery, detail)
     };
-    // Many libraries percent-encode the comma.
+    // Libraries send a list with commas, which they may percent-encode, or repeat the parameter.
     let items = query.strip_prefix("list=").ok_or_else(malformed)?;
-    let items = items.replace("%2C", ",").replace("%2c", ",");
+    let items = items.replace("&list=", ",").replace("%2C", ",").replace("%2c", ",");
     for item in items.split(',') {
         match item {
             LIST_IDS => listing.ids = true,
@@ -191,14 +191,8 @@ pub(crate) fn single_header<'a>(
     value.to_str().map(Some).map_err(|_| malformed("is not visible ASCII"))
 }
 
-/// The user for whom a backend makes a request, and perhaps the device of that user.
-pub(crate) struct Sender {
-    pub(crate) user: UserId,
-    pub(crate) device: Option<DeviceId>,
-}
-
 /// Parses the optional headers `Oncekey-On-Behalf-Of` and `Oncekey-On-Behalf-Of-Device`.
-pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<Sender>, Problem> {
+pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<OnBehalfOf>, Problem> {
     use names::{ON_BEHALF_OF, ON_BEHALF_OF_DEVICE};
     let malformed = |name, why| Problem::new(Code::MalformedHeader, format!("{name} {why}"));
 
@@ -212,10 +206,10 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<Sender>, Problem> {
         };
     };
     let user = path::user_of_segment(value).filter(|user| is_nfc(user.as_str()));
-    let user = user.ok_or_else(|| {
+    let user = user.and_then(|user| CallerId::new(user.as_str()).ok()).ok_or_else(|| {
         malformed(ON_BEHALF_OF, "is not the name of a user in NFC, percent-encoded as in a path")
     })?;
-    Ok(Some(Sender { user, device: device.map(DeviceId) }))
+    Ok(Some(OnBehalfOf { user, device: device.map(DeviceId) }))
 }
 
 /// The header `Idempotency-Key`, by which a retry is recognized.

@@ -218,16 +218,13 @@ impl Drop for Active {
 /// The budgets that a request is charged to.
 #[derive(Clone, Default)]
 pub(crate) struct RequestBudgets {
-    /// The caller's own budget; `None` without credentials, and for a backend's own requests.
+    /// The caller's own budget; `None` without credentials, and for a backend.
     pub(crate) caller: Option<Arc<Budget>>,
     /// The budget shared by requests from the same address; `None` if the address is exempt.
     pub(crate) address: Option<Arc<Budget>>,
     /// How long the request's token is still valid. Any debt that the request causes ends by then,
     /// so that a stolen token cannot keep its user locked out after the token has expired.
     pub(crate) token_left: Option<Duration>,
-    /// Whether the request is a backend's. One message to a large group makes it fetch many bundles
-    /// at once, so its caller pays for neither their bytes nor their concurrency.
-    pub(crate) is_backend: bool,
 }
 
 impl RequestBudgets {
@@ -273,7 +270,7 @@ impl RequestBudgets {
 
     /// Counts a concurrent request of the caller, or fails if the caller already has `max`.
     pub(crate) fn begin(&self, max: usize) -> Result<Option<Active>, Problem> {
-        self.begin_requests(1, max)
+        self.caller.as_ref().map(|caller| caller.begin(1, max)).transpose()
     }
 
     /// Counts a fetch of many users as `others` additional concurrent requests of the caller. This
@@ -285,12 +282,7 @@ impl RequestBudgets {
         max: usize,
     ) -> Result<Option<Active>, Problem> {
         // The request itself is already counted, hence the `+ 1`.
-        self.begin_requests(others, max + 1)
-    }
-
-    fn begin_requests(&self, requests: usize, max: usize) -> Result<Option<Active>, Problem> {
-        let caller = self.caller.as_ref().filter(|_| !self.is_backend);
-        caller.map(|caller| caller.begin(requests, max)).transpose()
+        self.caller.as_ref().map(|caller| caller.begin(others, max + 1)).transpose()
     }
 }
 
@@ -345,7 +337,7 @@ mod tests {
         let both = RequestBudgets {
             caller: Some(Arc::clone(&caller)),
             address: Some(Arc::clone(&address)),
-            ..RequestBudgets::default()
+            token_left: None,
         };
         both.charge(130);
         assert_eq!(spend(&caller, 1), Err(Some(31)));
@@ -362,7 +354,7 @@ mod tests {
         let both = RequestBudgets {
             caller: Some(Arc::clone(&caller)),
             address: Some(address),
-            ..RequestBudgets::default()
+            token_left: None,
         };
         assert!(both.spend(60).is_err());
         assert_eq!(spend(&caller, 100), Ok(()));
@@ -373,8 +365,8 @@ mod tests {
         let caller = budget(UnitRate { per_s: 1, burst: 100 });
         let with_token = |left_s| RequestBudgets {
             caller: Some(Arc::clone(&caller)),
+            address: None,
             token_left: Some(Duration::from_secs(left_s)),
-            ..RequestBudgets::default()
         };
         with_token(20).charge(100_000);
         assert_eq!(spend(&caller, 1), Err(Some(21)));

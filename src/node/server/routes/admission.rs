@@ -10,7 +10,7 @@
 //! | request | budgets |
 //! |---|---|
 //! | with a token or a new signature | the caller's, and its address's budget for authenticated requests |
-//! | with a backend key | none, or the budget of the user on whose behalf the backend reads, but not for the reply |
+//! | with a backend key | none, because one message to a large group makes a backend fetch thousands of bundles |
 //! | with a replayed signature | small budgets for replays; see [`screening`](crate::auth::screening) |
 //! | with a valid access key | the key's, and the address's budget for anonymous requests |
 //! | public, or refused by admission | the address's small budget for [unauthenticated](crate::limits::unauthenticated) requests |
@@ -194,7 +194,6 @@ async fn admit(
         caller: authenticated.budget.clone(),
         address: client.callers().filter(|_| !authenticated.is_backend),
         token_left: authenticated.token_left,
-        is_backend: authenticated.is_backend,
     });
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
@@ -289,9 +288,6 @@ pub(super) async fn read_body(
 /// Charges the bytes of a reply. A reply of known length is charged at once, and a stream is
 /// charged frame by frame as it is sent.
 fn charge_reply(budgets: RequestBudgets, response: Response) -> Response {
-    if budgets.is_backend {
-        return response;
-    }
     if let Some(bytes) = response.body().size_hint().exact() {
         budgets.charge(usize::try_from(bytes).unwrap_or(usize::MAX) / REPLY_UNIT_BYTES);
         return response;

@@ -152,7 +152,7 @@ impl FakeServer {
     /// A bundle of `user`, as the server holds it.
     pub(crate) fn bundle(&self, user: &str) -> Bundle {
         let request = IdempotencyKey::new("of-the-server").unwrap();
-        let fetched = self.0.lock().fetch(&user_id(user), anyone(), request, Fetch::default());
+        let fetched = self.0.lock().fetch(&user_id(user), &anyone(), request, Fetch::default());
         fetched.unwrap().bundles.remove(0)
     }
 
@@ -295,7 +295,12 @@ impl Inner {
             (Method::Post, ["bundles"]) => Ok(json(&self.fetch_many(call))),
             (Method::Post, ["users", _, "bundles"]) => {
                 let request = call.idempotency_key.clone().unwrap();
-                Ok(json(&self.fetch(&user(), self.caller(&user(), call)?, request, parse(call))?))
+                Ok(json(&self.fetch(
+                    &user(),
+                    &self.caller(&user(), call)?,
+                    request,
+                    parse(call),
+                )?))
             }
             (Method::Get, ["users", _]) => {
                 self.caller(&user(), call)?;
@@ -390,7 +395,7 @@ impl Inner {
         let results = users.into_iter().map(|UserFetch { user, devices }| {
             let request = IdempotencyKey::new(format!("{request}-{user}")).unwrap();
             let fetch = Fetch { devices, kinds: kinds.clone(), require_opk };
-            let outcome = match self.fetch(&user, anyone(), request, fetch) {
+            let outcome = match self.fetch(&user, &anyone(), request, fetch) {
                 Ok(fetched) => UserOutcome::Fetched(fetched),
                 Err(problem) => UserOutcome::Problem(problem),
             };
@@ -405,7 +410,7 @@ impl Inner {
     fn fetch(
         &mut self,
         user: &UserId,
-        caller: Caller,
+        caller: &Caller,
         request: IdempotencyKey,
         Fetch { devices, kinds, require_opk }: Fetch,
     ) -> Result<Fetched, Problem> {
@@ -429,7 +434,7 @@ impl Inner {
             require_one_time_prekey: require_opk,
         });
         match self.commit(fetch)? {
-            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, &caller, now)),
+            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, caller, now)),
             other => panic!("{other:?}"),
         }
     }

@@ -22,7 +22,7 @@ fn used_shard() -> Shard {
     let mut shard = Shard::new();
     shard.policy = Policy::default();
     shard.register(2, &[1]);
-    shard.register(1, &Vec::from_iter(1..=30));
+    shard.register(1, &Vec::from_iter(1..=60));
     shard.remove(2);
     shard.apply(put_list(1, &[1]));
     for id in 1..=4 {
@@ -51,7 +51,7 @@ fn kinds(shard: &Shard) -> Vec<Kind> {
 fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     let mut shard = used_shard();
     // So many callers that their buckets overflow, and a fetch that gets no key.
-    for caller in 0..12 {
+    for caller in 0..21 {
         shard.fetch(&format!("caller-{caller}"), "a");
     }
     let Command::Fetch(mut without_keys) = fetch("alice", "none") else { unreachable!() };
@@ -60,7 +60,7 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     // The last fetches empty a chunk, and their idempotency record is not written yet.
     let last = [fetch("carol", "a"), fetch("carol", "b"), Command::Fetch(without_keys)];
     let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
-    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![18], &erased_below(3)));
+    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![27], &erased_below(3)));
 
     name_is_in_no_record(&shard.state, &user());
     shard.sweep();

@@ -199,6 +199,20 @@ fn callers_get_most_of_a_rationed_pool_at_once_and_the_rest_lasts_until_the_devi
     assert_eq!(attack(&mut shard, 190)[0], 64, "an upload ends the limit");
 }
 
+#[test]
+fn a_device_counts_as_abandoned_after_two_weeks_without_a_publish() {
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    let mut shard = Shard::new();
+    shard.register(1, &[]);
+    shard.time += 2 * DAY_MS;
+    shard.register(2, &[]);
+    shard.time += 13 * DAY_MS;
+
+    let Outcome::Fetched(fetched) = shard.apply(fetch("alice", "a")) else { panic!("refused") };
+    let abandoned = Vec::from_iter(fetched.bundles.iter().map(|bundle| bundle.is_abandoned));
+    assert_eq!(abandoned, [true, false]);
+}
+
 fn malformed(what: Malformed) -> Outcome {
     Outcome::Refused(Refusal::Malformed { what })
 }

@@ -56,8 +56,9 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
     counter(
         "oncekey_one_time_prekeys_total",
         &["shard", "kind", "status"],
-        "Requested one-time prekeys, by status: `issued`, `exhausted` (the pool was empty) or `withheld` (a rate \
-         limit was exceeded). A kind that the device has never published does not count.",
+        "Requested one-time prekeys, by status: `issued`, `exhausted` (the pool was empty), `abandoned` (it was \
+         empty, and its device has published nothing for two weeks) or `withheld` (a rate limit was exceeded). \
+         A kind that the device has never published does not count.",
         one_time_prekeys,
     ),
     counter(
@@ -528,6 +529,7 @@ fn one_time_prekeys(scrape: &Scrape<'_>, out: &mut Samples<'_>) {
         for (kind, counts) in KINDS.iter().zip(&metrics.one_time_prekeys) {
             out.labelled(&[&shard, kind, &"issued"], counts.issued.total());
             out.labelled(&[&shard, kind, &"exhausted"], counts.exhausted.total());
+            out.labelled(&[&shard, kind, &"abandoned"], counts.abandoned.total());
             out.labelled(&[&shard, kind, &"withheld"], counts.withheld.total());
         }
     }

@@ -1,7 +1,7 @@
 //! Apps that we did not write, behind a backend. No test here changes a limit.
 
 use futures_util::future::join_all;
-use oncekey_types::ByteString;
+use oncekey_api::path;
 use serde_json::{Value, json};
 
 use crate::support::{Device, Fixture, Request, World, case, credentials::BACKEND_KEY};
@@ -83,20 +83,19 @@ async fn only_a_backend_names_a_device_and_only_together_with_its_user() {
 }
 
 #[tokio::test]
-async fn a_backend_pays_for_neither_the_bytes_nor_the_concurrency_of_a_large_groups_bundles() {
-    let World { node, issuer, .. } = World::new().await;
-    let large = ByteString(vec![1; 2048]);
-    let keys = json!({
-        "identity_key": {"kind": "opaque", "key": large},
-        "signed_prekey": {"id": 1, "key": large},
-    });
-    let devices: Vec<_> = (1..=32).map(|device| Device::new("carol", device)).collect();
-    join_all(devices.iter().map(|device| by_backend(&node, device.publish_body(&keys)))).await;
+async fn a_backend_fetches_several_large_groups_at_once_for_one_sender() {
+    let World { node, issuer, bob } = World::new().await;
+    let users: Vec<_> = (0..64).map(|number| json!({"user": number.to_string()})).collect();
 
-    // Each reply has 177 kB, so together they would cost one and a half budgets.
-    let fetches = (0..70).map(|_| by_backend(&node, fetch_for("alice", &devices[0], &json!({}))));
-    join_all(fetches).await;
-    node.ok(new_fetch(&devices[0], &json!({})).bearer(&issuer.token("alice"))).await;
+    // A user's token has a budget for 2,000 users, and for 64 of them at a time.
+    for _ in 0..5 {
+        let fetches = (0..8).map(|_| {
+            let fetch = Request::fetch(path::BUNDLES, "k", &json!({"users": users}));
+            by_backend(&node, fetch.header("Oncekey-On-Behalf-Of", "alice"))
+        });
+        join_all(fetches).await;
+    }
+    node.ok(new_fetch(&bob, &json!({})).bearer(&issuer.token("alice"))).await;
 }
 
 #[tokio::test]
@@ -158,7 +157,13 @@ async fn a_count_lists_the_ids_and_the_reusable_keys_that_it_is_asked_for() {
     let keys = carol.signal_keys(3, 1);
     by_backend(&node, carol.publish_body(&keys)).await;
 
-    for list in ["ids", "reusable_keys", "ids,reusable_keys", "reusable_keys%2Cids"] {
+    for list in [
+        "ids",
+        "reusable_keys",
+        "ids,reusable_keys",
+        "reusable_keys%2Cids",
+        "ids&list=reusable_keys",
+    ] {
         let count = Request::get(carol.path(&format!("/keys?list={list}")));
         let counts = by_backend(&node, count).await;
         let if_listed = |item, value: &Value| json!(list.contains(item).then_some(value));

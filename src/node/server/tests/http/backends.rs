@@ -100,26 +100,6 @@ async fn a_backends_fetch_counts_for_its_user_and_needs_a_backend_key() {
 }
 
 #[tokio::test]
-async fn a_backend_has_only_the_rate_limit_of_the_user_for_whom_it_reads() {
-    let world =
-        World::with(1, |config| config.http.caller_units = UnitRate { per_s: 1, burst: 20 }).await;
-    let for_user = |request: Request, user| request.bearer(BACKEND_KEY).header(ON_BEHALF_OF, user);
-    let look = || Request::get(world.bob.user_path());
-    let users: Vec<_> = (0..20).map(|number| json!({"user": number.to_string()})).collect();
-    // This costs a whole budget.
-    let costly = || Request::fetch(path::BUNDLES, "k", &json!({"users": users}));
-    world.node.ok(for_user(costly(), "alice")).await;
-    let own = world.node.send(costly().bearer(&world.issuer.token("alice"))).await;
-    assert_eq!(own.problem_code(), "too_many_requests");
-    world.node.ok(for_user(look(), "carol")).await;
-
-    world.node.ok(for_user(Device::new("alice", 1).publish(1), "alice")).await;
-    for _ in 0..2 {
-        world.node.ok(costly().bearer(BACKEND_KEY)).await;
-    }
-}
-
-#[tokio::test]
 async fn a_backend_has_no_limits_per_address_and_no_share_of_the_concurrent_requests() {
     let node = Fixture::start_with(|config| {
         config.auth = Auth::BackendsOnly;

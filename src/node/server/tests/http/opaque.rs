@@ -9,7 +9,7 @@ fn bytes(text: &str) -> ByteString {
     text.as_bytes().to_vec().into()
 }
 
-fn publish(device: &Device, pool: Value) -> Request {
+fn publish(device: &Device, pool: &Value) -> Request {
     let identity_key = json!({"kind": "opaque", "key": bytes("identity")});
     device.publish_body(&json!({"identity_key": identity_key, "pools": [pool]}))
 }
@@ -27,7 +27,7 @@ async fn keys_without_ids_stay_and_an_id_overwrites_only_a_one_time_prekey() {
         json!({"kind": "x25519", "one_time_prekeys": [numbered(1, "d")]}),
         json!({"kind": "x25519", "last_resort": numbered(1, "fallback")}),
     ] {
-        node.ok(publish(&bob, pool)).await;
+        node.ok(publish(&bob, &pool)).await;
     }
 
     let fetch = async |key| {
@@ -48,7 +48,7 @@ async fn only_the_lengths_of_keys_are_checked() {
     let prekey =
         |fill| json!({"id": 1, "key": ByteString(vec![fill; 2048]), "signature": of_length(512)});
     let pool = json!({"kind": "x25519", "one_time_prekeys": [prekey(1)], "last_resort": prekey(2)});
-    let longest = publish(&bob, pool).edit(|body| {
+    let longest = publish(&bob, &pool).edit(|body| {
         body["identity_key"]["key"] = of_length(2592);
         body["signed_prekey"] = prekey(3);
     });

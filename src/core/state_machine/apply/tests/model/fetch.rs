@@ -174,6 +174,8 @@ impl Model {
                 info: device.info.clone(),
                 one_time_prekeys,
                 keys_left: device.keys_left(),
+                // No history is that long.
+                is_abandoned: false,
             });
         }
         let device_list_seq = user.lists.last().map(|list| list.seq);
