@@ -27,6 +27,8 @@ use crate::{
     exit::Usage,
 };
 
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
 /// Back up a running cluster, or verify a backup.
 ///
 /// Reads all users through any of the nodes, which keep serving meanwhile, and writes them to a new
@@ -62,7 +64,7 @@ pub(crate) struct Backup {
     #[command(flatten)]
     key: OperatorKeyFile,
     /// After a successful backup, delete this cluster's oldest backups in the same location until N
-    /// are left.
+    /// are left. Also delete what remains of backups that were cut off more than a day ago.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     /// Back up a cluster that has lost its quorum, by reading the newest replicas that the nodes in
@@ -178,6 +180,12 @@ async fn take_backup(arguments: &Backup) -> Result<()> {
     if let Some(keep) = arguments.keep {
         for removed in backup::prune(&root, key.public(), &manifest, keep.into()).await? {
             output::line(format_args!("removed {removed}"));
+        }
+
+        // A younger backup without a manifest may still be running.
+        let a_day_ago = TimestampMs(now.0.saturating_sub(DAY_MS));
+        for removed in root.remove_incomplete(&folder(a_day_ago)).await? {
+            output::line(format_args!("removed {removed}, which was cut off"));
         }
     }
     Ok(())

@@ -190,8 +190,8 @@ impl Production {
         self.site.wait_for(STATUS, "#quorum-lost").await?;
 
         let mut steps = Steps::of_runbook(LOST_QUORUM)?;
-        self.site.run(&steps.block()?).await?;
         self.start_nodes(&mut steps, &[4, 5, 6]).await?;
+        self.site.run(&steps.block()?).await?;
         self.site.stop(Node(3)).await?;
         let restore = steps.block()?.replace("oncekey restore", "oncekey restore --yes");
         self.site.run(&restore).await?;

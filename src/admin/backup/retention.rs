@@ -7,8 +7,9 @@ use crate::backup::{location::Location, manifest::Manifest};
 /// Removes the oldest backups in the folders of `root` until `keep` are left, and returns their
 /// locations.
 ///
-/// A backup counts only if it is complete, is signed by `operator`, and is from the same cluster as
-/// `newest`. All other folders are left alone, and `newest` itself is never removed.
+/// A backup counts only if its folder has not been renamed, and it is complete, is signed by
+/// `operator`, and is from the same cluster as `newest`. All other folders are left alone, and
+/// `newest` itself is never removed.
 ///
 /// # Errors
 ///
@@ -62,39 +63,35 @@ mod tests {
         manifest
     }
 
+    /// The name of the folder of a backup from this `day` of a month.
+    fn on(day: u8) -> String {
+        format!("2026-11-{day:02}T020000.000Z")
+    }
+
     #[tokio::test]
     async fn only_the_oldest_complete_backups_of_the_same_cluster_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let root = Location::create(dir.path().to_str().unwrap()).unwrap();
         let operator = operator();
-        for (name, taken) in [("a", 1), ("b", 2), ("c", 3)] {
-            put(&root, name, "c1", taken, &operator).await;
+        for day in 1..=3 {
+            put(&root, &on(day), "c1", day, &operator).await;
         }
-        put(&root, "another-cluster", "c2", 1, &operator).await;
-        put(&root, "another-operator", "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
-        let incomplete = dir.path().join("incomplete");
+        put(&root, &on(11), "c2", 1, &operator).await;
+        put(&root, &on(12), "c1", 1, &OperatorKeyPair::from_seed(&[2; 32])).await;
+        put(&root, "set-aside", "c1", 1, &operator).await;
+        let incomplete = dir.path().join(on(13));
         fs::create_dir(&incomplete).unwrap();
         fs::write(incomplete.join("users-00000000.backup"), "half").unwrap();
         // The clock has been set back since.
-        let newest = put(&root, "newest", "c1", 0, &operator).await;
+        let newest = put(&root, &on(4), "c1", 0, &operator).await;
 
-        let left = || {
-            let entries = fs::read_dir(dir.path()).unwrap();
-            let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-            let mut names: Vec<_> =
-                names.filter(|name| name.len() == 1 || name == "newest").collect();
-            names.sort_unstable();
-            names
-        };
+        let left = || Vec::from_iter((1..=4).filter(|day| dir.path().join(on(*day)).exists()));
         let prune =
             async |keep| prune(&root, operator.public(), &newest, keep).await.unwrap().len();
-        assert_eq!(
-            (prune(4).await, left()),
-            (0, vec!["a".into(), "b".into(), "c".into(), "newest".into()])
-        );
-        assert_eq!((prune(2).await, left()), (2, vec!["c".to_owned(), "newest".into()]));
-        assert_eq!((prune(0).await, left()), (1, vec!["newest".to_owned()]));
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4, "the others stay");
+        assert_eq!((prune(4).await, left()), (0, vec![1, 2, 3, 4]));
+        assert_eq!((prune(2).await, left()), (2, vec![3, 4]));
+        assert_eq!((prune(0).await, left()), (1, vec![4]));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 5, "the others stay");
     }
 
     #[tokio::test]
@@ -103,11 +100,13 @@ mod tests {
         let text = dir.path().to_str().unwrap();
         let root = Location::create(text).unwrap();
         assert_eq!(root.clone().newest().await.unwrap().to_string(), text, "there is none");
-        put(&root, "2026-11-23", "c1", 1, &operator()).await;
-        put(&root, "2026-11-24", "c1", 2, &operator()).await;
-        fs::create_dir(dir.path().join("2026-11-25")).unwrap();
+
+        put(&root, &on(23), "c1", 1, &operator()).await;
+        put(&root, &on(24), "c1", 2, &operator()).await;
+        put(&root, "set-aside", "c1", 1, &operator()).await;
+        fs::create_dir(dir.path().join(on(25))).unwrap();
         let newest = root.newest().await.unwrap();
-        assert_eq!(newest.to_string(), format!("{text}/2026-11-24"));
+        assert_eq!(newest.to_string(), format!("{text}/{}", on(24)));
         assert_eq!(newest.clone().newest().await.unwrap().to_string(), newest.to_string());
     }
 }

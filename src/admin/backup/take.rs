@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt as _;
 use crate::{
     backup::{
         frames::{Frames, StreamError, Summary},
-        location::Location,
+        location::{FILE_PREFIX, Location},
         manifest::{BackupFile, FORMAT, Manifest, ManifestError},
         replicas::Replicas,
     },
@@ -165,7 +165,7 @@ async fn take_file(
     to: u64,
     location: &Location,
 ) -> Result<BackupFile, TakeError> {
-    let name = format!("users-{:08x}.backup", to - 1);
+    let name = format!("{FILE_PREFIX}{:08x}.backup", to - 1);
     let mut reason = String::new();
     for _ in 0..ATTEMPTS {
         let stream = match &mut replicas {
