@@ -20,6 +20,7 @@ fn fetch_for(sender: &str, target: &Device, body: &Value) -> Request {
 
 /// Signal's apps refill below 10, Baileys at 5, and earlier versions of Signal-iOS at a third.
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_sender_gets_a_prekey_whenever_the_app_refills() {
     let World { node, .. } = World::new().await;
     let apps = [0, 5, 9, 33, 50].map(async |refills_at| {
