@@ -29,8 +29,8 @@
 //! 3. Otherwise it reads the user's account, and moves the cursor of each requested pool by one
 //!    key. The keys themselves are in chunks that a fetch does not rewrite (`record/pool.rs`), so a
 //!    large pool makes a fetch no slower.
-//! 4. `apply/limit.rs` charges the rate limits. A caller that is over its limit for a device gets that
-//!    bundle without one-time prekeys, and the cursors stay where they were.
+//! 4. `apply/limit.rs` charges the rate limits. A caller that is over its limit for a device gets
+//!    that bundle without one-time prekeys, and the cursors stay where they were.
 //! 5. The positions of the keys go into the idempotency record of the batch, and the bundles into
 //!    the outcome.
 //!
@@ -103,7 +103,7 @@ pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
 pub use record::{
     CorruptRecord, Kind,
-    backup::{BackupTotals, owner_in},
+    backup::{BACKUP_KINDS, BackupTotals, owner_in},
     count::NetCount,
     scan::hash_in,
 };

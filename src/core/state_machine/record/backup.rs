@@ -14,7 +14,7 @@ use super::{
 use crate::command::DeviceList;
 
 /// The kinds of records in a backup, in the order of their keys.
-pub(crate) const BACKUP_KINDS: [Kind; 8] = [
+pub const BACKUP_KINDS: [Kind; 8] = [
     Kind::Meta,
     Kind::Account,
     Kind::DeviceList,

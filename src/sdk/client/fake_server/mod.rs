@@ -40,7 +40,7 @@ use oncekey_api::{
 };
 use oncekey_http::{Call, Credentials, Method};
 use oncekey_state_machine::{
-    Kind,
+    BACKUP_KINDS, Kind,
     command::{
         self, Batch, BucketPolicy, Caller, Command, Policy, PutDeviceList, RawRecord, RemoveDevice,
         Restore, RestoreStep, Token,
@@ -197,17 +197,9 @@ impl FakeServer {
     /// Becomes a new cluster in `epoch`, restored from the backup.
     pub(crate) fn restore(&self, epoch: Epoch) {
         let mut inner = self.0.lock();
-        let kinds = [
-            Kind::Meta,
-            Kind::Account,
-            Kind::DeviceList,
-            Kind::Device,
-            Kind::UsedKey,
-            Kind::FormerDevices,
-        ];
         let records = inner.backup.records();
         let records = records
-            .filter(|(key, _)| Kind::of(key).is_some_and(|kind| kinds.contains(&kind)))
+            .filter(|(key, _)| Kind::of(key).is_some_and(|kind| BACKUP_KINDS.contains(&kind)))
             .map(|(key, value)| RawRecord { key: key.to_vec(), value: value.to_vec() });
         let put = RestoreStep::Put(records.collect());
 
