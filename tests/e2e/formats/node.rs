@@ -38,8 +38,7 @@ const ERASED: [&str; 2] = ["erased early", "erased late"];
 
 fn one_node() -> Builder {
     let node = oncekey_harness::builder().nodes(1).authenticated().set("auth.devices", "token");
-    node.set("policy.per_caller_capacity", 0)
-        .set("storage.wal_segment_bytes", 8 * 1024 * 1024)
+    node.set("storage.wal_segment_bytes", 8 * 1024 * 1024)
         // These tests send most requests once, also on a busy machine.
         .set("http.fetch_timeout_ms", 30_000)
         .set("http.write_timeout_ms", 30_000)

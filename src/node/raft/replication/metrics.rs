@@ -162,3 +162,40 @@ impl ShardMetrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use oncekey_state_machine::command::DeviceInfo;
+    use oncekey_types::{
+        DeviceId, RegistrationId,
+        key::{IdentityKey, IdentityKind},
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_empty_pool_of_an_abandoned_device_does_not_count_as_exhausted() {
+        let metrics = ShardMetrics::new(Arc::new(NodeMetrics::new()));
+        let kind = PreKeyKind::X25519;
+        let info = DeviceInfo {
+            identity_key: IdentityKey { kind: IdentityKind::Opaque, key: [1; 32].into() },
+            registration_id: None,
+            signed_prekey: None,
+            last_resort: Vec::new(),
+        };
+
+        for is_abandoned in [true, true, false] {
+            metrics.count_prekeys(&Bundle {
+                device: DeviceId(1),
+                registration: RegistrationId(1),
+                info: info.clone(),
+                one_time_prekeys: vec![(kind, OneTimePreKeyResult::Exhausted)],
+                keys_left: vec![(kind, 0)],
+                is_abandoned,
+            });
+        }
+
+        let counts = &metrics.one_time_prekeys[position(kind)];
+        assert_eq!((counts.abandoned.total(), counts.exhausted.total()), (2, 1));
+    }
+}
