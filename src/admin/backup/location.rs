@@ -26,8 +26,8 @@ use crate::backup::manifest::{Manifest, ManifestError};
 const MANIFEST: &str = "manifest.json";
 /// The names of all other files of a backup begin with this.
 pub(crate) const FILE_PREFIX: &str = "users-";
-/// The form of the name of a backup's folder, in which 0 stands for any digit. It is the time of the
-/// backup, so names sort by age.
+/// The form of the name of a backup's folder, in which 0 stands for any digit. It is the time of
+/// the backup, so names sort by age.
 const FOLDER_PATTERN: &str = "0000-00-00T000000.000Z";
 /// Ten times the size of a manifest with 256 files.
 const MANIFEST_MAX_BYTES: u64 = 1 << 20;
@@ -185,8 +185,8 @@ impl Location {
         }
     }
 
-    /// Removes the files of the backups in the folders of this location that were cut off, and began
-    /// before the backup with the folder name `before`. Returns their locations.
+    /// Removes the files of the backups in the folders of this location that were cut off, and
+    /// began before the backup with the folder name `before`. Returns their locations.
     ///
     /// # Errors
     ///
@@ -273,8 +273,8 @@ impl fmt::Display for Location {
 
 type ByteStream = BoxStream<'static, Result<Bytes, object_store::Error>>;
 
-/// A file that is being read. The store's client retries by itself, but gives up three minutes after
-/// a request began, however well its bytes flow.
+/// A file that is being read. The store's client retries by itself, but gives up three minutes
+/// after a request began, however well its bytes flow.
 struct Download {
     store: Arc<dyn ObjectStore>,
     path: Path,
@@ -344,12 +344,13 @@ impl Bucket {
     fn open(name: &str) -> Result<Self, LocationError> {
         use object_store::{RetryConfig, aws::AmazonS3Builder};
 
-        // This fails if the process already has a crypto provider. The HTTP client then uses that one.
+        // This fails if the process already has a crypto provider. The HTTP client then uses that
+        // one.
         let _ = oncekey_http::crypto_provider().install_default();
         let mut builder = AmazonS3Builder::from_env().with_bucket_name(name);
         if std::env::var_os("AWS_CONNECT_TIMEOUT").is_none() {
-            // The default of five seconds includes the DNS lookup, which takes that long if one name
-            // server is down.
+            // The default of five seconds includes the DNS lookup, which takes that long if one
+            // name server is down.
             builder = builder.with_config("aws_connect_timeout".parse()?, "25s");
         }
         let store = Arc::new(builder.clone().build()?);

@@ -87,8 +87,8 @@ pub fn peeked(
     }
 }
 
-/// Builds a bundle's entry for a `kind` of which it has no one-time prekey. The device's last-resort
-/// prekey takes its place, unless that has expired.
+/// Builds a bundle's entry for a `kind` of which it has no one-time prekey. The device's
+/// last-resort prekey takes its place, unless that has expired.
 fn without_one_time_prekey(
     info: &DeviceInfo,
     kind: PreKeyKind,

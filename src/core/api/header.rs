@@ -5,9 +5,9 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request: names the caller, for rate limits and idempotency. It is read only if authentication is
 /// turned off. Otherwise the node takes the caller from the token.
 pub const CALLER: &str = "oncekey-caller";
-/// Request: the user on whose behalf a backend acts, percent-encoded as in a path. The limit on fetches and
-/// idempotency keys are scoped to that user. It needs a backend key, and applies only to requests
-/// that fetch bundles or read users.
+/// Request: the user on whose behalf a backend acts, percent-encoded as in a path. The limit on
+/// fetches and idempotency keys are scoped to that user. It needs a backend key, and applies only
+/// to requests that fetch bundles or read users.
 pub const ON_BEHALF_OF: &str = "oncekey-on-behalf-of";
 /// Request: the id of the device of that user for which the backend fetches. The device then has
 /// a limit on fetches of its own.

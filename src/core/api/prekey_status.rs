@@ -13,8 +13,8 @@ pub enum OneTimePreKeyStatus {
     /// on the user's device list, or its signed prekey has expired.
     Exhausted,
     /// The caller's rate limit was reached, or the pool is rationed; or the device lacks another
-    /// kind that the fetch requires; or this is a retry, and the device has a new installation since
-    /// the first attempt.
+    /// kind that the fetch requires; or this is a retry, and the device has a new installation
+    /// since the first attempt.
     Withheld,
     /// No quorum was reachable, so the fetch may or may not have taken effect; see
     /// [`bundle`](crate::bundle).

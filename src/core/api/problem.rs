@@ -161,9 +161,9 @@ codes! {
     /// otherwise the user cannot be reached until a device registers or uploads a prekey.
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
     /// The user has no registered device with this id. A sender should read the user's devices
-    /// again. A publish registers the device if it has `identity_key` and a signed prekey or a
-    /// KeyPackage. If it has set `unless_removed` and the device was removed, the error has
-    /// `last_write`.
+    /// again. A publish registers the device if it has `identity_key` and a signed prekey, a
+    /// KeyPackage or any opaque prekey. If it has set `unless_removed` and the device was removed,
+    /// the error has `last_write`.
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
     /// An operator's request names a node that the cluster does not know. Look up the id with
     /// `oncekey cluster status`.

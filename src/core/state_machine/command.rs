@@ -172,7 +172,8 @@ impl DeviceInfo {
     pub fn last_resort(&self, kind: PreKeyKind) -> Option<LastResort> {
         let signed_prekey = self.signed_prekey.as_ref().filter(|_| kind.is_kem());
         if let Some(prekey) = signed_prekey.and_then(SignedPreKey::last_resort) {
-            // It has no expiry of its own: a sender needs it even to verify an expired signed prekey.
+            // It has no expiry of its own: a sender needs it even to verify an expired signed
+            // prekey.
             return Some(LastResort { kind, prekey, expires: UnixSeconds(u64::MAX) });
         }
         self.last_resort.iter().find(|stored| stored.kind == kind).cloned()

@@ -44,9 +44,9 @@ pub struct InspectedAccount {
     pub access_key_time: Option<TimestampMs>,
     /// The limit on fetches by all holders of the access key together, unless it is disabled.
     pub anonymous_callers: Option<Allowance>,
-    /// The limit on fetches by the [`sender`](Inspect::sender), unless it is disabled. It is that of
-    /// the device that the sender has fetched most. If no sender was named, this is the limit of a
-    /// caller who has never fetched.
+    /// The limit on fetches by the [`sender`](Inspect::sender), unless it is disabled. It is that
+    /// of the device that the sender has fetched most. If no sender was named, this is the limit of
+    /// a caller who has never fetched.
     pub sender: Option<Allowance>,
     /// The limit on changes of the device list.
     pub device_lists: Allowance,

@@ -119,9 +119,9 @@ pub struct Restored {
 /// Returns the number of keys at or below which a device is asked to refill a pool that had
 /// `filled` keys after its last upload. The result is never below the `configured` watermark.
 ///
-/// A rationed pool withholds keys when less than a quarter is left (`apply/limit.rs`), so the device
-/// is asked to refill at half. A large pool counts as low earlier: as soon as it has lost as many
-/// keys as one upload can add.
+/// A rationed pool withholds keys when less than a quarter is left (`apply/limit.rs`), so the
+/// device is asked to refill at half. A large pool counts as low earlier: as soon as it has lost as
+/// many keys as one upload can add.
 pub fn low_watermark(filled: u32, configured: u32) -> u32 {
     let upload = u32::try_from(UPLOAD_MAX).unwrap_or(u32::MAX);
     configured.max(filled / 2).max(filled.saturating_sub(upload))

@@ -3,8 +3,8 @@
 //! The account stores the hash of the current access key, and the time of the write that has set
 //! it. The access key of a fetch is checked when the fetch is applied. So once a
 //! rotation has been applied, a caller with the old access key gets nothing, not even the response
-//! to a retry. Anonymous callers can take only half of the one-time prekeys in a rationed pool, and the
-//! rest is reserved for identified callers (see `limit`).
+//! to a retry. Anonymous callers can take only half of the one-time prekeys in a rationed pool, and
+//! the rest is reserved for identified callers (see `limit`).
 //!
 //! The access key stays valid when a device is removed or the user resets the account key, because
 //! contacts must be able to learn of exactly these changes anonymously. A lost device therefore

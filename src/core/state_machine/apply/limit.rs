@@ -19,8 +19,8 @@
 //! # Rationing
 //!
 //! An attacker with many accounts can still drain a pool while its device is offline. So an upload
-//! may ask for *rationing*. The pool then has a bucket, in which a key costs more the fewer keys are
-//! left. Callers can take about three quarters of the pool at once, and the rest is handed out
+//! may ask for *rationing*. The pool then has a bucket, in which a key costs more the fewer keys
+//! are left. Callers can take about three quarters of the pool at once, and the rest is handed out
 //! slowly. The device must refill at the [low watermark](crate::outcome::low_watermark), before the
 //! rationing begins. An app that waits until its pool is nearly empty would never refill, which is
 //! why rationing is not the default.
@@ -28,10 +28,10 @@
 //! Anonymous callers cannot be told apart, so a single one could empty a pool. A rationed pool
 //! gives them no more keys once it is down to half of its size after the last upload. Taking that
 //! first half costs less than half of the pool's tokens, so both keys and tokens remain for
-//! identified callers. This reserve must not be larger than the low watermark. Otherwise a pool that
-//! only anonymous callers use would stop serving them above the watermark, and its device would
-//! never be asked for more keys. They also share one caller's bucket, so that they cannot keep a
-//! device busy with refills.
+//! identified callers. This reserve must not be larger than the low watermark. Otherwise a pool
+//! that only anonymous callers use would stop serving them above the watermark, and its device
+//! would never be asked for more keys. They also share one caller's bucket, so that they cannot
+//! keep a device busy with refills.
 
 use core::{mem, time::Duration};
 
@@ -209,9 +209,9 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(overflow.ok_or_else(|| missing(Kind::CallerOverflow))?.0)
     }
 
-    /// Returns the `rationing` of a pool with `count` keys after paying for one more. Returns `None`
-    /// if the pool's bucket has too few tokens, or if `caller` is anonymous and only reserved keys
-    /// are left.
+    /// Returns the `rationing` of a pool with `count` keys after paying for one more. Returns
+    /// `None` if the pool's bucket has too few tokens, or if `caller` is anonymous and only
+    /// reserved keys are left.
     pub(super) fn ration(
         &self,
         rationing: Rationing,
@@ -231,7 +231,8 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Returns what is left of the emptiest bucket that `caller` has for the devices of `user`. If
-    /// `caller` is `None`, it reports a full bucket. Returns `None` if the policy disables the limit.
+    /// `caller` is `None`, it reports a full bucket. Returns `None` if the policy disables the
+    /// limit.
     pub(super) fn caller_allowance(
         &mut self,
         user: &UserId,

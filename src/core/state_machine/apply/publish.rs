@@ -424,7 +424,8 @@ impl<S: StateRead> Machine<'_, S> {
 }
 
 impl Draft {
-    /// Makes `new` the signed prekey, unless a later publish had one. `now` is the leader's wall clock.
+    /// Makes `new` the signed prekey, unless a later publish had one. `now` is the leader's wall
+    /// clock.
     fn rotate_signed_prekey(
         &mut self,
         new: &SignedPreKey,
@@ -554,9 +555,9 @@ impl Draft {
         }
     }
 
-    /// Whether the app finds the private key of a prekey of this `kind` by its `id`, so that another
-    /// key with that id overwrites it. MLS libraries use the hash of the KeyPackage instead, and an
-    /// opaque key has the id 0 if it was published without one.
+    /// Whether the app finds the private key of a prekey of this `kind` by its `id`, so that
+    /// another key with that id overwrites it. MLS libraries use the hash of the KeyPackage
+    /// instead, and an opaque key has the id 0 if it was published without one.
     fn is_id(&self, kind: PreKeyKind, id: OneTimePreKeyId) -> bool {
         !kind.is_key_package() && (id.0 != 0 || !self.is_opaque())
     }

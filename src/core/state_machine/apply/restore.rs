@@ -5,8 +5,8 @@
 //! After the backup was taken, the old cluster may have handed out any key that was in a pool or
 //! was uploaded later. The new cluster must never hand out any of these again:
 //!
-//! - Pools start empty, while the hashes of used keys are restored. These include the keys that were
-//!   waiting at the time of the backup.
+//! - Pools start empty, while the hashes of used keys are restored. These include the keys that
+//!   were waiting at the time of the backup.
 //! - A write is refused if its time is before the restore, or if it names another epoch. So a late
 //!   retry of a publish to the old cluster cannot add keys (ADR 13).
 //! - Registration ids continue far above those in the backup, and at least at the time of the

@@ -159,9 +159,9 @@ impl Verifier {
     async fn authorize_read(&self, head: &mut Parts) -> Result<Authenticated, Problem> {
         let Bearer { identity, budget } = self.bearer(head).await?;
 
-        // Refuse these headers rather than ignore them. Otherwise a service that fetches for many users
-        // with one token would not notice that they all count as one caller, whose idempotency keys
-        // can collide.
+        // Refuse these headers rather than ignore them. Otherwise a service that fetches for many
+        // users with one token would not notice that they all count as one caller, whose
+        // idempotency keys can collide.
         let names = [header::ON_BEHALF_OF, header::ON_BEHALF_OF_DEVICE];
         if names.into_iter().any(|name| head.headers.contains_key(name)) {
             let detail = "only a backend acts on behalf of a user; send a backend key";

@@ -53,7 +53,8 @@ pub enum WriteError {
     /// Each attempt has conflicted with a concurrent write of another process or device.
     #[error("the server refused the write as out of date {attempts} times")]
     OutOfDate {
-        /// How often the write was attempted: [`WRITE_ATTEMPTS_MAX`](oncekey_types::limits::WRITE_ATTEMPTS_MAX).
+        /// How often the write was attempted:
+        /// [`WRITE_ATTEMPTS_MAX`](oncekey_types::limits::WRITE_ATTEMPTS_MAX).
         attempts: usize,
     },
 }

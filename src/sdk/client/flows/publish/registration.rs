@@ -186,9 +186,9 @@ async fn replace(writer: &Writer<'_>) -> Result<(), WriteError> {
     writer.write(Intent::Register(register)).await.map(drop)
 }
 
-/// Returns the device's status before a write that does not repair a rollback. Once the servers have
-/// accepted that write, the time of their last write no longer shows that earlier writes were lost.
-/// So a rollback is recorded here, for the next maintenance.
+/// Returns the device's status before a write that does not repair a rollback. Once the servers
+/// have accepted that write, the time of their last write no longer shows that earlier writes were
+/// lost. So a rollback is recorded here, for the next maintenance.
 pub(super) async fn status_before_write(core: &Core) -> Result<StatusReport, WriteError> {
     let shown = status::of_this_installation(core).await?;
     if shown.is_cluster_rolled_back {
