@@ -86,7 +86,7 @@ impl Checker {
 
     /// Fails unless some order of these concurrent `requests` explains their `replies`.
     pub(super) fn check(&mut self, requests: &[Request], replies: &[Reply]) -> Result<()> {
-        let open: Vec<_> = requests.iter().zip(replies).collect();
+        let open = Vec::from_iter(requests.iter().zip(replies).map(OpenRequest::new));
         let mut found = Vec::new();
         for state in &self.states {
             state.linearize(&open, &mut found);
@@ -100,6 +100,23 @@ impl Checker {
         );
         self.states = found;
         Ok(())
+    }
+}
+
+/// A request whose reply is not explained yet.
+#[derive(Clone, Copy)]
+struct OpenRequest<'a> {
+    request: &'a Request,
+    reply: &'a Reply,
+    /// Whether an attempt whose reply was lost can still take effect. That shows only if a later
+    /// publish comes between it and the retry, which then reports a superseded part.
+    may_have_lost_attempt: bool,
+}
+
+impl<'a> OpenRequest<'a> {
+    fn new((request, reply): (&'a Request, &'a Reply)) -> Self {
+        let may_have_lost_attempt = *reply == Reply::Published { has_superseded_part: true };
+        Self { request, reply, may_have_lost_attempt }
     }
 }
 
@@ -141,16 +158,19 @@ struct Reusable {
 
 impl State {
     /// Adds to `found` the state after each order in which the `open` requests get their replies.
-    fn linearize(&self, open: &[(&Request, &Reply)], found: &mut Vec<Self>) {
+    fn linearize(&self, open: &[OpenRequest<'_>], found: &mut Vec<Self>) {
         if open.is_empty() && !found.contains(self) {
             found.push(self.clone());
         }
         for first in 0..open.len() {
             let mut rest = open.to_vec();
-            let (request, reply) = rest.remove(first);
+            let OpenRequest { request, reply, may_have_lost_attempt } = rest.remove(first);
             let mut next = self.clone();
             let fetched = if let Reply::Fetched(ids) = reply { &ids[..] } else { &[] };
             if next.apply(request, fetched) == *reply {
+                next.linearize(&rest, found);
+            } else if may_have_lost_attempt {
+                rest.push(OpenRequest { request, reply, may_have_lost_attempt: false });
                 next.linearize(&rest, found);
             }
         }
@@ -322,6 +342,26 @@ mod tests {
             device.pools.values_mut().for_each(|pool| _ = pool.waiting.pop_last());
         };
         assert_found(|_| Fetch, takes_last_key);
+    }
+
+    #[test]
+    fn a_retry_is_superseded_only_by_a_later_publish() {
+        let mut app = App::new(Protocol::X3dh, TimestampMs(1), 1);
+        let [early, late] = [1, 2].map(|time| {
+            let keys = PublishKeys { time: TimestampMs(time), ..app.registration(1) };
+            Request::Publish { keys: keys.into(), author: app.identity_key() }
+        });
+
+        // The reply to the first attempt is lost, but a count sees its keys.
+        let mut server = State::default();
+        let [_, counted, late_reply, retry_reply] =
+            [&early, &Count, &late, &early].map(|request| server.apply(request, &[]));
+        let replies = [retry_reply, counted, late_reply];
+        assert_eq!(replies[0], Reply::Published { has_superseded_part: true });
+
+        let requests = [early, Count, late];
+        Checker::new().check(&requests, &replies).unwrap();
+        Checker::new().check(&requests[..2], &replies[..2]).unwrap_err();
     }
 
     #[test]
