@@ -1,5 +1,6 @@
-# Prometheus for one cluster. The alerts and the dashboard expect that job names begin with
-# "oncekey". Give each further cluster a job of its own.
+# Prometheus for the cluster of docs/operate/production.md. Put its ca.pem and alerts.yml beside
+# this file. The alerts and the dashboard expect that job names begin with "oncekey". Give each
+# further cluster a job of its own.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -12,9 +13,7 @@ scrape_configs:
     # If listen.admin is a loopback address, use http and no tls_config.
     scheme: https
     tls_config:
-      # The CA of tls.certificate, and a name in that certificate.
-      ca_file: /etc/prometheus/oncekey-ca.pem
-      server_name: oncekey.example.org
+      ca_file: ca.pem
     # The admin listeners of the nodes. Metrics need no client certificate.
     static_configs:
-      - targets: ["node-1:9080", "node-2:9080", "node-3:9080"]
+      - targets: ["node-1.example.org:9080", "node-2.example.org:9080", "node-3.example.org:9080"]

@@ -119,6 +119,8 @@ pub async fn import(
 /// Reads the lines into the workers' queues, until the file ends or a queue is closed. All lines of
 /// a user go to the same queue, which keeps them in order.
 fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
+    check_encoding(file.fill_buf()?)?;
+
     let hasher = RandomState::new();
     for number in 1.. {
         let Some(line) = read_line(&mut file, number)? else { break };
@@ -133,6 +135,21 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
         }
     }
     Ok(())
+}
+
+/// Checks the `beginning` of a file, so that a wrong encoding gives one clear error, and not an
+/// obscure one for each line. PowerShell writes UTF-16, in which ASCII has a zero in every character.
+fn check_encoding(beginning: &[u8]) -> io::Result<()> {
+    let reason = match beginning {
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {
+            "it is compressed; unpack it first"
+        }
+        _ if beginning.iter().take(4).any(|byte| *byte == 0) => {
+            "it is encoded as UTF-16 or UTF-32; convert it to UTF-8"
+        }
+        _ => return Ok(()),
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
 }
 
 /// Reads the next line, and shrinks it to fit into a request where that is possible. Returns `None`
@@ -251,6 +268,15 @@ mod tests {
     #[test]
     fn a_byte_order_mark_is_not_part_of_the_first_line() {
         assert_eq!(distributed("\u{feff}{}\n", 1)[0][0].text.as_deref(), Some(&b"{}"[..]));
+    }
+
+    #[test]
+    fn a_file_in_utf_16_is_refused_as_a_whole() {
+        for text in ["\u{feff}{}\r\n", "{}\n"] {
+            let file = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+            let error = distribute(&file[..], &[mpsc::channel(10).0]).unwrap_err();
+            assert!(error.to_string().contains("UTF-16"), "{error}");
+        }
     }
 
     #[test]

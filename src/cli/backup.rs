@@ -4,7 +4,8 @@ use std::{
     fs::File,
     io::{self, BufReader, IsTerminal as _},
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    pin::pin,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -21,13 +22,14 @@ use oncekey_server::config::LogFormat;
 use oncekey_types::{ByteString, HashRange, TimestampMs, plural};
 use oncekey_x3dh::keys::OperatorKeyPair;
 use time::OffsetDateTime;
+use tokio::time::timeout;
 
-use crate::{
-    credentials::{Nodes, OperatorKeyArgument, OperatorKeyFile},
-    exit::Usage,
-};
+use crate::credentials::{Nodes, OperatorKeyArgument, OperatorKeyFile};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// The client of an object store logs each retry at the level `info`.
+const LOG_FILTER: &str = "warn,object_store::client=info";
 
 /// Back up a running cluster, or verify a backup.
 ///
@@ -47,11 +49,11 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     subcommand_negates_reqs = true,
     after_help = "\
 Examples:
-  oncekey backup key --out operator.jwk
+  oncekey backup key --out operator.jwk > operator.pub
   oncekey backup --key operator.jwk --to /backups --keep 48
   oncekey backup --admin https://10.0.0.1:9080,https://10.0.0.2:9080 --ca ca.pem \\
     --certificate operator.pem --key operator.jwk --to s3://backups/oncekey
-  oncekey backup verify /backups --operator-key 11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
+  oncekey backup verify /backups --operator-key operator.pub"
 )]
 pub(crate) struct Backup {
     #[command(subcommand)]
@@ -87,12 +89,17 @@ enum Command {
         out: PathBuf,
     },
     /// Verify a backup's signature and the checksum of every file.
+    ///
+    /// This needs only the operator's public key (--operator-key), but also takes the private one
+    /// (--key).
     Verify {
         /// The backup to verify. If the location contains several backups, the newest is used.
         #[arg(value_name = "LOCATION")]
         location: String,
         #[command(flatten)]
         operator: OperatorKeyArgument,
+        #[command(flatten)]
+        key: OperatorKeyFile,
     },
 }
 
@@ -139,7 +146,7 @@ pub(crate) struct Restore {
 }
 
 pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
-    logging::start("warn", LogFormat::Text)?;
+    logging::start(LOG_FILTER, LogFormat::Text)?;
 
     match &arguments.command {
         None => take_backup(arguments).await?,
@@ -147,14 +154,11 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             let key = OperatorKeyPair::from_seed(&*key_file::create(out)?);
             output::line(ByteString(key.public().as_bytes().to_vec()).to_text());
         }
-        Some(Command::Verify { location, operator }) => {
-            let missing =
-                "the operator's public key is missing: set --operator-key or ONCEKEY_OPERATOR_KEY";
-            let operator_key =
-                operator.operator_key.as_ref().ok_or_else(|| Usage(missing.to_owned()))?;
-
+        Some(Command::Verify { location, operator, key }) => {
+            let operator_key = operator.or_from(key)?;
             let location = Location::open(location)?.newest().await?;
-            let verified = backup::verify(&location, &operator_key.0).await?;
+            let verifying = backup::verify(&location, &operator_key);
+            let verified = with_progress("verifying", &location, verifying).await?;
             describe(&verified.manifest, &location);
             output::line("the backup is complete and signed with this key");
         }
@@ -174,7 +178,8 @@ async fn take_backup(arguments: &Backup) -> Result<()> {
     let location = root.folder(&folder(now));
     let read_from =
         if arguments.without_quorum { ReadFrom::NewestReplica } else { ReadFrom::Quorum };
-    let manifest = backup::take(&admin, &location, &key, now, read_from, progress()).await?;
+    let taking = backup::take(&admin, &location, &key, now, read_from, progress());
+    let manifest = with_progress("backing up", &location, taking).await?;
     describe(&manifest, &location);
 
     if let Some(keep) = arguments.keep {
@@ -193,14 +198,15 @@ async fn take_backup(arguments: &Backup) -> Result<()> {
 
 /// Verifies a backup, asks the operator for confirmation, and restores it into the cluster.
 pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
-    logging::start("warn", LogFormat::Text)?;
+    logging::start(LOG_FILTER, LogFormat::Text)?;
     let key = arguments.key.open()?;
     let recorded = arguments.erasures.as_deref().map(read_erasures).transpose()?;
     let location = Location::open(&arguments.from)?.newest().await?;
     let admin = arguments.nodes.open()?;
 
     // Show the operator what will be restored, before anything is written.
-    let verified = backup::verify(&location, key.public()).await?;
+    let verifying = backup::verify(&location, key.public());
+    let verified = with_progress("verifying", &location, verifying).await?;
     describe(&verified.manifest, &location);
     let erasures = plan_erasures(recorded, &location, &verified.manifest).await?;
     if !arguments.yes {
@@ -209,7 +215,8 @@ pub(crate) async fn restore(arguments: &Restore) -> Result<()> {
 
     let signer = if arguments.drill { None } else { Some(&key) };
     let now = now();
-    let restored = backup::restore(&admin, &verified, &erasures, signer, now, progress()).await?;
+    let restoring = backup::restore(&admin, &verified, &erasures, signer, now, progress());
+    let restored = with_progress("restoring", &location, restoring).await?;
 
     let epoch = restored.epoch;
     if arguments.drill {
@@ -254,7 +261,8 @@ async fn plan_erasures(
         return Ok(ErasurePlan::default());
     };
 
-    let plan = recorded.plan(location, manifest).await?;
+    let planning = recorded.plan(location, manifest);
+    let plan = with_progress("looking for erased users", location, planning).await?;
     output::line(format_args!(
         "users to erase again: {}; users who registered an erased name later, and are kept: {}",
         plan.erased_users, plan.next_owners
@@ -295,6 +303,20 @@ impl Copied {
         self.totals += file.totals;
         let percent = 100 * self.hashes / HashRange::ALL.width();
         format!("{percent:3}%: {}, {}", amount(&self.totals), plural(self.bytes, "byte"))
+    }
+}
+
+/// Prints at intervals how much `work` has read from `location` or written to it, because a single
+/// file can take an hour.
+async fn with_progress<T>(label: &str, location: &Location, work: impl Future<Output = T>) -> T {
+    let before = location.transferred();
+    let mut work = pin!(work);
+    loop {
+        if let Ok(done) = timeout(PROGRESS_INTERVAL, &mut work).await {
+            return done;
+        }
+        let megabytes = (location.transferred() - before) / 1_000_000;
+        output::warn(format_args!("{label}: {megabytes} MB so far"));
     }
 }
 

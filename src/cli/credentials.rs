@@ -4,7 +4,12 @@
 //! Each is defined once, with its environment variable, so that one set of variables serves all
 //! commands.
 
-use std::{convert::Infallible, path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    convert::Infallible,
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
@@ -132,17 +137,31 @@ impl Nodes {
 /// The public key with which backups and restored clusters are verified.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorKeyArgument {
-    /// The operator's public key, as printed by `oncekey backup key`. A backup or a restored
-    /// cluster is accepted only if this key has signed it.
+    /// The operator's public key, as printed by `oncekey backup key`, or a file that contains it.
+    /// A backup or a restored cluster is accepted only if this key has signed it.
     #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
     pub(crate) operator_key: Option<OperatorKey>,
+}
+
+impl OperatorKeyArgument {
+    /// Returns this key if it is given, and otherwise the public key of `private`.
+    pub(crate) fn or_from(&self, private: &OperatorKeyFile) -> Result<OperatorPublic> {
+        match (&self.operator_key, &private.key) {
+            (Some(public), _) => Ok(public.0.clone()),
+            (None, Some(_)) => Ok(private.open()?.public().clone()),
+            (None, None) => {
+                let missing = "the operator's key is missing: set --operator-key or --key";
+                Err(Usage(missing.to_owned()).into())
+            }
+        }
+    }
 }
 
 /// The private key that signs backups and restored clusters.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorKeyFile {
     /// File with the operator's private key, which signs backups and the epoch of a restored
-    /// cluster. Required.
+    /// cluster.
     #[arg(long, value_name = "FILE", env = "ONCEKEY_OPERATOR_KEY_FILE",
           value_hint = ValueHint::FilePath)]
     key: Option<PathBuf>,
@@ -176,8 +195,13 @@ impl FromStr for OperatorKey {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let bytes =
-            ByteString::from_text(text).context("a public key is 43 characters of base64url")?;
+        let path = Path::new(text);
+        let key = if path.is_file() { read(path)? } else { text.to_owned() };
+
+        // The error does not quote the file, which may be the private key.
+        let bytes = ByteString::from_text(key.trim()).context(
+            "expected the 43 characters that `oncekey backup key` has printed, or a file with them",
+        )?;
         Ok(Self(OperatorPublic::from_bytes(&bytes.0)?))
     }
 }

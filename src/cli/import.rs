@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, fs::File, io::BufReader, path::PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::import::{ImportMode, LineReport, import};
 use oncekey_api::{Problem, import::Imported};
@@ -40,9 +40,9 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
-    let Arguments { file, dry_run, nodes } = arguments;
+    let Arguments { file: path, dry_run, nodes } = arguments;
     let admin = nodes.open()?;
-    let file = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
+    let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
 
     let progress = Progress::new("bytes done", usize::try_from(file.metadata()?.len())?);
     let [new, earlier, refused] = [const { Cell::new(0u64) }; 3];
@@ -69,8 +69,14 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let result = import(&admin, BufReader::with_capacity(1 << 20, file), mode, report).await;
     progress.finish();
 
-    // Print the totals even if the import has stopped early.
+    // An export that has failed often leaves an empty file, which must not pass for a migration.
     let [new, earlier, refused] = [new, earlier, refused].map(Cell::into_inner);
+    if new + earlier + refused == 0 {
+        result?;
+        bail!("{} is empty; check the export that has written it", path.display());
+    }
+
+    // Print the totals even if the import has stopped early.
     let verb = if *dry_run { "would be imported" } else { "imported" };
     output::warn(format_args!(
         "devices: {new} {verb}, {earlier} imported before, {refused} refused"

@@ -31,7 +31,7 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After SIGTERM, the node fails its health checks but serves for five more seconds (see
 /// http.drain_timeout_ms). Then it finishes the requests in flight, transfers leadership and stops.
 /// Ctrl-C (SIGINT) does the same without the wait. A second signal stops it immediately, without
-/// losing acknowledged data. SIGHUP reloads the certificates.
+/// losing acknowledged data. SIGHUP reloads the certificates and the backend keys.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -162,10 +162,11 @@ impl Shared {
 /// Whether a retryable error concerns only this call, and so must not delay others. A full cluster
 /// still serves reads, and one shard may lack a quorum while the others work. Changes of a device
 /// list have a rate limit of their own. So has each access key, which is why the rate limit of a
-/// call with other credentials to try (`has_fallback`) delays no other call.
+/// call with other credentials to try (`has_fallback`) delays no other call. A node without room
+/// for another event stream serves everything else.
 fn spares_other_calls(error: &AttemptFailure, call: &Call) -> bool {
     match error {
-        _ if error.is_out_of_space() => true,
+        _ if error.is_out_of_space() || call.path.starts_with(oncekey_api::path::EVENTS) => true,
         _ if error.is_rate_limit() => call.has_fallback || call.path.ends_with("/device-list"),
         AttemptFailure::Problem(problem) => problem.code.is_outcome_unknown(),
         _ => false,

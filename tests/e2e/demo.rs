@@ -4,7 +4,10 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use oncekey_local::binary;
-use tokio::process::Command;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+};
 
 use crate::support::LIMIT;
 
@@ -50,5 +53,23 @@ async fn the_demo_succeeds() -> Result<()> {
         ensure!(line.len() <= 80, "{line:?} is wider than a terminal");
         ensure!(!line.contains(char::is_control), "a pipe got control characters: {line:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_interrupted_demo_leaves_no_files() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut demo = Command::new(binary::find()?);
+    demo.arg("demo").env("TMPDIR", folder.path()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut demo = demo.kill_on_drop(true).spawn()?;
+
+    let mut lines = BufReader::new(demo.stdout.take().context("no output")?).lines();
+    while !lines.next_line().await?.context("the demo has ended")?.contains("1. Bob") {}
+    ensure!(folder.path().read_dir()?.count() > 0, "the demo's files are elsewhere");
+
+    let id = demo.id().context("the demo has ended")?.to_string();
+    Command::new("sh").args(["-c", "kill -INT $0", &id]).status().await?;
+    let status = tokio::time::timeout(LIMIT, demo.wait()).await??;
+    ensure!(!status.success() && folder.path().read_dir()?.count() == 0, "{status}");
     Ok(())
 }

@@ -102,7 +102,7 @@ async fn an_operators_certificate_is_revoked_and_renewed_without_a_restart() -> 
         })
         .await
     };
-    until_ann_reads("expires within 14 days").await?;
+    until_ann_reads("expires within 3 days").await?;
 
     // The second revocation keeps the first.
     for file in ["ann", "ben"] {

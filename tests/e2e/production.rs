@@ -4,12 +4,13 @@
 //! A shell runs the commands as written. The tests change only host names, ports and the folder
 //! for data, and confirm a restore with `--yes`.
 
+mod backend;
 mod page;
 mod site;
 
 use std::{collections::BTreeMap, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use oncekey_admin::http::Http;
 use oncekey_api::{path, user::User};
 use oncekey_client::{
@@ -20,6 +21,7 @@ use oncekey_local::wait::{self, Seen};
 use serde_json::{Value, json};
 
 use self::{
+    backend::Backend,
     page::{Settings, Steps},
     site::{
         Machine::{Node, Operator, Witness},
@@ -34,20 +36,25 @@ const LOST_QUORUM: &str = "Rebuild the cluster";
 const LEAKED_OPERATOR_CERTIFICATE: &str = "An operator's certificate";
 const LEAKED_NODE_KEY: &str = "The key of a node";
 
+const REGIONS: &str = "Three regions";
+const APPS: &str = "Apps that call Oncekey";
+
 const STATUS: &str = "oncekey cluster status";
 
-/// The cluster of the production page. Bob is its first user.
+/// The cluster of the production page. If apps call it, Bob is its first user.
 struct Production {
     site: Site,
     /// The `node.toml` of each machine, by the number in its host name.
     settings: BTreeMap<usize, Settings>,
+    /// The variants of the page that the cluster has.
+    variants: &'static [&'static str],
     has_log: bool,
 }
 
 impl Production {
-    async fn set_up() -> Result<Self> {
+    async fn set_up(variants: &'static [&'static str]) -> Result<Self> {
         let site = Site::new().await?;
-        let mut cluster = Self { site, settings: BTreeMap::new(), has_log: false };
+        let mut cluster = Self { site, settings: BTreeMap::new(), variants, has_log: false };
 
         let mut steps = Steps::numbered("production.md")?;
         cluster.start_nodes(&mut steps, &[1, 2, 3]).await?;
@@ -58,7 +65,9 @@ impl Production {
         steps.finish()?;
 
         cluster.wait_healthy().await?;
-        cluster.register("bob").await?;
+        if variants.contains(&APPS) {
+            cluster.register("bob").await?;
+        }
         Ok(cluster)
     }
 
@@ -70,13 +79,24 @@ impl Production {
         let changes = steps.block()?;
         let serve = steps.block()?;
 
-        self.site.run(&create_certificates).await?;
+        let printed = self.site.run(&create_certificates).await?;
         let template = self.settings.get(&3).cloned().unwrap_or_default();
+        let mut changes = vec![changes];
+        if self.settings.is_empty() {
+            let hashes = printed.lines().find(|line| line.starts_with("backend_keys = "));
+            changes.push(format!("[auth]\n{}", hashes.context("no hash was printed")?));
+            for variant in self.variants {
+                changes.push(Steps::under("production.md", variant)?.block()?);
+            }
+        }
+
         for (position, &number) in machines.iter().enumerate() {
             self.site.copy(&files, Node(number))?;
             self.site.copy(&template.other_files(), Node(number))?;
             let mut settings = template.clone();
-            settings.apply(&changes, position)?;
+            for block in &changes {
+                settings.apply(block, position)?;
+            }
             self.configure(number, settings).await?;
             self.site.start(Node(number), &serve)?;
             self.site.probe(Node(number), "oncekey health --config node.toml --live").await?;
@@ -91,12 +111,22 @@ impl Production {
         self.site.run_on(Node(number), "oncekey config check node.toml").await.map(drop)
     }
 
+    async fn restart_with(&mut self, number: usize, changes: &str) -> Result<()> {
+        let mut settings = self.settings[&number].clone();
+        settings.apply(changes, 0)?;
+        self.configure(number, settings).await?;
+        self.site.stop(Node(number)).await?;
+        self.site.start(Node(number), "oncekey serve --config node.toml")?;
+        self.site.probe(Node(number), "oncekey health --config node.toml --live").await.map(drop)
+    }
+
     fn copy_to_all_nodes(&self, files: &[String]) -> Result<()> {
         self.settings.keys().try_for_each(|number| self.site.copy(files, Node(*number)))
     }
 
     async fn wait_healthy(&mut self) -> Result<()> {
-        self.site.wait_for(STATUS, "survives the loss of any one region").await?;
+        let domain = if self.variants.contains(&REGIONS) { "region" } else { "zone" };
+        self.site.wait_for(STATUS, &format!("survives the loss of any one {domain}")).await?;
         self.site.wait_for(STATUS, "all is well").await.map(drop)
     }
 
@@ -165,11 +195,8 @@ impl Production {
 
         self.copy_to_all_nodes(&steps.files()?)?;
         let section = steps.block()?;
-        for (number, mut settings) in self.settings.clone() {
-            settings.apply(&section, 0)?;
-            self.configure(number, settings).await?;
-            self.site.stop(Node(number)).await?;
-            self.site.start(Node(number), "oncekey serve --config node.toml")?;
+        for number in 1..=3 {
+            self.restart_with(number, &section).await?;
             self.site.probe(Node(number), "oncekey health --config node.toml").await?;
         }
         self.wait_published("bob").await?;
@@ -184,18 +211,36 @@ impl Production {
         steps.finish()
     }
 
+    /// Follows the runbook, for a cluster of which the `survivors` still have their disks.
+    async fn rebuild(&mut self, survivors: &[usize]) -> Result<()> {
+        let mut steps = Steps::of_runbook(LOST_QUORUM)?;
+        self.start_nodes(&mut steps, &[4, 5, 6]).await?;
+
+        let keep_clients_away = steps.block()?;
+        for &number in survivors {
+            self.restart_with(number, &keep_clients_away).await?;
+        }
+
+        let mut back_up = steps.block()?;
+        if survivors.len() > 1 {
+            back_up = back_up.replace("--without-quorum", "");
+        }
+        self.site.run(&back_up).await?;
+        for &number in survivors {
+            self.site.stop(Node(number)).await?;
+        }
+
+        let restore = steps.block()?.replace("oncekey restore", "oncekey restore --yes");
+        self.site.run(&restore).await?;
+        steps.finish()
+    }
+
     async fn lose_quorum_and_rebuild(&mut self) -> Result<()> {
         self.site.destroy(Node(1))?;
         self.site.destroy(Node(2))?;
         self.site.wait_for(STATUS, "#quorum-lost").await?;
 
-        let mut steps = Steps::of_runbook(LOST_QUORUM)?;
-        self.start_nodes(&mut steps, &[4, 5, 6]).await?;
-        self.site.run(&steps.block()?).await?;
-        self.site.stop(Node(3)).await?;
-        let restore = steps.block()?.replace("oncekey restore", "oncekey restore --yes");
-        self.site.run(&restore).await?;
-        steps.finish()?;
+        self.rebuild(&[3]).await?;
 
         // Bob registered after the last ordinary backup, so only the surviving disk had him.
         self.site.wait_for("oncekey user show bob", "pool_empty").await?;
@@ -205,11 +250,11 @@ impl Production {
 }
 
 #[test]
-fn the_production_page_has_five_commands_and_two_for_backups() -> Result<()> {
+fn the_production_page_has_six_commands_and_two_for_backups() -> Result<()> {
     let text = page::read("production.md")?;
     let scripts = page::enclosed(&text, "```").filter_map(|block| block.strip_prefix("sh\n"));
     let commands = scripts.flat_map(str::lines).filter(|line| !line.starts_with("export "));
-    assert_eq!(commands.count(), 7);
+    assert_eq!(commands.count(), 8);
     Ok(())
 }
 
@@ -224,7 +269,7 @@ fn every_procedure_of_the_runbook_that_has_commands_has_a_test() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_is_replaced_under_its_host_name() -> Result<()> {
-    let mut cluster = Production::set_up().await?;
+    let mut cluster = Production::set_up(&[APPS]).await?;
     cluster.site.destroy(Node(3))?;
     cluster.site.wait_for(STATUS, "#node-down").await?;
 
@@ -243,7 +288,7 @@ async fn a_lost_node_is_replaced_under_its_host_name() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_region_is_survived_and_replaced() -> Result<()> {
     for voting_regions in ["--all", "us eu asia"] {
-        let mut cluster = Production::set_up().await?;
+        let mut cluster = Production::set_up(&[REGIONS, APPS]).await?;
         cluster.site.run(&format!("oncekey cluster regions {voting_regions}")).await?;
         cluster.site.destroy(Node(1))?;
         cluster.check_first_contact("alice").await?;
@@ -269,15 +314,59 @@ async fn a_lost_region_is_survived_and_replaced() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_without_a_quorum_is_rebuilt_from_its_last_disk() -> Result<()> {
-    let mut cluster = Production::set_up().await?;
+    let mut cluster = Production::set_up(&[APPS]).await?;
     cluster.lose_quorum_and_rebuild().await?;
     cluster.check_first_contact("alice").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_rebuild_under_load_loses_no_acknowledged_write() -> Result<()> {
+    let mut cluster = Production::set_up(&[]).await?;
+    let old = Backend::new(&cluster.site, &[1, 2, 3])?;
+    let new = Backend::new(&cluster.site, &[4, 5, 6])?;
+
+    let mut acknowledged = Vec::new();
+    tokio::select! {
+        rebuilt = cluster.rebuild(&[1, 2, 3]) => rebuilt?,
+        never = old.write_for_ever(&mut acknowledged) => match never {},
+    }
+    cluster.wait_healthy().await?;
+    new.check(&acknowledged).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backend_key_is_rotated_without_a_restart_and_an_erasure_names_it() -> Result<()> {
+    let mut cluster = Production::set_up(&[]).await?;
+    let old = Backend::new(&cluster.site, &[1])?;
+    old.publish("mia").await?;
+
+    let printed = cluster.site.run("oncekey token backend > backend.key").await?;
+    let new = Backend::new(&cluster.site, &[1])?;
+    let hashes = printed.lines().find(|line| line.starts_with("backend_keys = "));
+    let hashes = hashes.context("no hash was printed")?;
+    let mut settings = cluster.settings[&1].clone();
+    settings.apply(&format!("[auth]\n{hashes}"), 0)?;
+    cluster.configure(1, settings).await?;
+    cluster.site.reload(Node(1))?;
+
+    wait::until(LIMIT, "the new key", async || Ok(new.erase("mia").await.into())).await?;
+    let refusal = old.publish("mia").await.err().context("the old key still works")?;
+    ensure!(refusal.to_string().starts_with("401"), "{refusal}");
+
+    let name = &page::enclosed(hashes, "\"").next().context("the line has no hash")?[..8];
+    let metrics = new.metrics().await?;
+    ensure!(metrics.contains(&format!("oncekey_backend_requests_total{{key=\"{name}\"}} 1")));
+
+    let erasure = cluster.site.probe(Node(1), "grep 'audit.*erase' log").await?;
+    ensure!(erasure.contains(name) && !erasure.contains("mia"), "{erasure}");
+    cluster.site.probe(Node(1), "grep 'audit.*init.*CN=operator' log").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs openssl"]
 async fn a_log_that_is_added_later_has_the_earlier_users_and_survives_a_rebuild() -> Result<()> {
-    let mut cluster = Production::set_up().await?;
+    let mut cluster = Production::set_up(&[APPS]).await?;
     cluster.add_log().await?;
     cluster.check_first_contact("alice").await?;
 
@@ -287,7 +376,7 @@ async fn a_log_that_is_added_later_has_the_earlier_users_and_survives_a_rebuild(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaked_certificates_are_revoked_without_a_restart() -> Result<()> {
-    let mut cluster = Production::set_up().await?;
+    let mut cluster = Production::set_up(&[APPS]).await?;
     cluster.site.run("cp operator.pem stolen.pem").await?;
 
     let mut steps = Steps::of_runbook(LEAKED_OPERATOR_CERTIFICATE)?;

@@ -192,9 +192,13 @@ fn configuration(cluster: &Cluster) -> Result<String> {
         ("15s", "1s"),
         ("alerts.yml", &*alerts),
         ("scheme: https", &format!("scheme: {}", schemes[0])),
-        ("ca_file: /etc/prometheus/oncekey-ca.pem", &ca),
-        ("oncekey.example.org", "localhost"),
-        (r#"["node-1:9080", "node-2:9080", "node-3:9080"]"#, &json!(targets).to_string()),
+        ("ca_file: ca.pem", &ca),
+        (
+            &json!([1, 2, 3].map(|id| format!("node-{id}.example.org:9080")))
+                .to_string()
+                .replace(',', ", "),
+            &json!(targets).to_string(),
+        ),
     ] {
         ensure!(text.contains(from), "{SCRAPE} has no {from:?}");
         text = text.replace(from, to);

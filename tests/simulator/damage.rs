@@ -7,7 +7,7 @@ use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng};
 
 use crate::{
-    network::{Host, LinkFault},
+    network::{Connections, Direction, Host, LinkFault, PacketFilter},
     plan::Kind,
     world::World,
 };
@@ -15,6 +15,10 @@ use crate::{
 /// Furthest that a wall clock is ever from the time of the simulation: weeks, but shorter than
 /// signed prekeys are valid. Servers must recognize a fetch that is sent again all the same.
 const CLOCK_MAX_MS: i64 = 80 * 24 * 60 * 60 * 1000;
+/// The size of a disk that is filled into its reserve.
+pub(crate) const IN_RESERVE_BYTES: u64 = 30 << 20;
+/// The size of a disk that has less than half of its reserve left.
+const EXHAUSTED_BYTES: u64 = 8 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Damage {
@@ -25,8 +29,8 @@ pub(crate) enum Damage {
     StateHangs(NodeId),
     /// Both disks take up to so many milliseconds for each piece of work.
     SlowDisk(NodeId, u64),
-    /// Another program has filled the disk into its reserve.
-    DiskNearlyFull(NodeId),
+    /// Another program has filled the disk into its reserve, and has left so many bytes.
+    DiskNearlyFull(NodeId, u64),
     /// The disk has room for a snapshot only in place of the old state.
     TightDisk(NodeId),
     /// The wall clock is off by so many milliseconds.
@@ -36,7 +40,13 @@ pub(crate) enum Damage {
 impl Damage {
     /// A damage of the node `id`, or of its link to `other`. None if faults of this `kind` need no
     /// repair.
-    pub(crate) fn draw(kind: Kind, id: NodeId, other: Host, rng: &mut StdRng) -> Option<Self> {
+    pub(crate) fn draw(
+        world: &World,
+        kind: Kind,
+        id: NodeId,
+        other: Host,
+        rng: &mut StdRng,
+    ) -> Option<Self> {
         let host = Host::Node(id);
         let (a, b) = if rng.random() { (host, other) } else { (other, host) };
         Some(match kind {
@@ -54,7 +64,11 @@ impl Damage {
             }
             Kind::LogHangs => Self::LogHangs(id),
             Kind::StateHangs => Self::StateHangs(id),
-            Kind::DiskNearlyFull => Self::DiskNearlyFull(id),
+            Kind::LargePacketsLost => {
+                Self::Link(LinkFault::LargePackets(packet_filter(world, host, other, rng)))
+            }
+            Kind::DiskNearlyFull if rng.random() => Self::DiskNearlyFull(id, IN_RESERVE_BYTES),
+            Kind::DiskNearlyFull => Self::DiskNearlyFull(id, EXHAUSTED_BYTES),
             Kind::SlowDisk => Self::SlowDisk(id, rng.random_range(20..=400)),
             Kind::WrongClock => {
                 Self::WrongClock(id, rng.random_range(-CLOCK_MAX_MS..=CLOCK_MAX_MS))
@@ -80,7 +94,7 @@ impl Damage {
             (Self::StateHangs(_), Some(machine)) => {
                 machine.state_hangs.send_modify(|count| *count += 1)
             }
-            (Self::DiskNearlyFull(_), Some(machine)) => machine.disks.set_size(30 << 20),
+            (Self::DiskNearlyFull(_, bytes), Some(machine)) => machine.disks.set_size(bytes),
             (Self::TightDisk(_), Some(machine)) => {
                 let state = machine.node().map_or(0, |node| node.report().disk.state);
                 machine.disks.set_size(state + DiskSpace::new(0, 0).headroom());
@@ -107,7 +121,7 @@ impl Damage {
             (Self::StateHangs(_), Some(machine)) => {
                 machine.state_hangs.send_modify(|count| *count -= 1)
             }
-            (Self::DiskNearlyFull(_) | Self::TightDisk(_), Some(machine)) => {
+            (Self::DiskNearlyFull(..) | Self::TightDisk(_), Some(machine)) => {
                 machine.disks.set_size(1 << 40)
             }
             (Self::SlowDisk(..), Some(machine)) => {
@@ -125,7 +139,7 @@ impl Damage {
             Self::Link(_) => None,
             Self::LogHangs(id)
             | Self::StateHangs(id)
-            | Self::DiskNearlyFull(id)
+            | Self::DiskNearlyFull(id, _)
             | Self::TightDisk(id)
             | Self::SlowDisk(id, _)
             | Self::WrongClock(id, _) => Some(id),
@@ -143,13 +157,30 @@ impl Damage {
             Self::Link(LinkFault::Isolation(_)) => "isolation",
             Self::Link(LinkFault::Held(..) | LinkFault::Late(..)) => "delay",
             Self::Link(LinkFault::Paused(_)) => "pause",
+            Self::Link(LinkFault::LargePackets(_)) => "large_packets_lost",
             Self::LogHangs(_) => "log_hangs",
             Self::StateHangs(_) => "state_hangs",
             Self::SlowDisk(..) => "slow_disk",
-            Self::DiskNearlyFull(_) => "disk_nearly_full",
+            Self::DiskNearlyFull(..) => "disk_nearly_full",
             Self::TightDisk(_) => "tight_disk",
             Self::WrongClock(..) => "clock",
         }
+    }
+}
+
+/// Draws which large packets of `host` are lost.
+fn packet_filter(world: &World, host: Host, other: Host, rng: &mut StdRng) -> PacketFilter {
+    let directions = [Direction::Inbound, Direction::Outbound, Direction::Both];
+    let last = world.network.last_connection();
+    let some_open = Connections::SomeOpen { offset: rng.random_range(0..3), last };
+
+    PacketFilter {
+        host,
+        other: rng.random_ratio(1, 3).then_some(other),
+        direction: directions[rng.random_range(0..directions.len())],
+        // IPv6 guarantees 1,280 bytes with the headers, and a tunnel takes up to a hundred.
+        max_bytes: rng.random_range(1200..=1440),
+        connections: if rng.random_ratio(1, 4) { some_open } else { Connections::All },
     }
 }
 
@@ -159,7 +190,9 @@ impl fmt::Display for Damage {
             Self::Link(fault) => fault.fmt(f),
             Self::LogHangs(id) => write!(f, "the disk of node-{id}'s log hangs"),
             Self::StateHangs(id) => write!(f, "the disk of node-{id}'s state hangs"),
-            Self::DiskNearlyFull(id) => write!(f, "the disk of node-{id} is nearly full"),
+            Self::DiskNearlyFull(id, bytes) => {
+                write!(f, "the disk of node-{id} is nearly full ({} MiB left)", bytes >> 20)
+            }
             Self::TightDisk(id) => write!(f, "the disk of node-{id} has no room for a second copy"),
             Self::SlowDisk(id, ms) => write!(f, "the disks of node-{id} take up to {ms} ms"),
             Self::WrongClock(id, ms) => write!(f, "the clock of node-{id} is {ms} ms off"),

@@ -15,7 +15,7 @@ use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::{
     corruption::StateFault,
-    damage::Damage,
+    damage::{Damage, IN_RESERVE_BYTES},
     network::{Host, LinkFault},
     plan::{self, Kind, Plan},
     splits::Splits,
@@ -58,13 +58,14 @@ const STRIKE_AFTER_MAX_MS: u64 = 30;
 /// The ways in which a leader dies, and how often each is chosen.
 const DEATHS: [(Kind, u32); 3] = [(Kind::Kill, 2), (Kind::PowerCut, 1), (Kind::DiskStops, 1)];
 /// The faults that kill nobody, and how often each is chosen.
-const DISTURBANCES: [(Kind, u32); 13] = [
+const DISTURBANCES: [(Kind, u32); 14] = [
     (Kind::CutLink, 3),
     (Kind::OneWay, 2),
     (Kind::Isolation, 2),
     (Kind::CannotDial, 1),
     (Kind::Undiallable, 1),
     (Kind::ConnectionsHang, 1),
+    (Kind::LargePacketsLost, 2),
     (Kind::Delay, 3),
     (Kind::Pause, 2),
     (Kind::SlowDisk, 2),
@@ -238,7 +239,7 @@ impl Faults {
     fn shorten_logs(&mut self, world: &World, absent: NodeId, until: Duration) {
         if self.rng.random_ratio(2, 3) {
             for other in world.members().into_iter().filter(|other| *other != absent) {
-                self.begin(world, Damage::DiskNearlyFull(other), until);
+                self.begin(world, Damage::DiskNearlyFull(other, IN_RESERVE_BYTES), until);
             }
         }
     }
@@ -340,7 +341,7 @@ impl Faults {
             Kind::WrongClock => until = Duration::MAX,
             _ => {}
         }
-        if let Some(damage) = Damage::draw(kind, id, other, &mut self.rng) {
+        if let Some(damage) = Damage::draw(world, kind, id, other, &mut self.rng) {
             self.begin(world, damage, until);
         }
     }

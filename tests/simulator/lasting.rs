@@ -3,6 +3,9 @@
 //!
 //! Each concerns one of a minority of the nodes, so the others are a healthy majority. A shard with
 //! fewer replicas than there are nodes may lose its majority all the same.
+//!
+//! In every other run, requests arrive only at the other nodes, as they do behind a load balancer.
+//! A sick node then has no failing request of its own by which it could notice its fault.
 
 use std::{fmt, time::Duration};
 
@@ -18,7 +21,7 @@ use crate::{
     world::World,
 };
 
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 11] = [
     Kind::Kill,
     Kind::PowerCut,
     Kind::Outage,
@@ -28,6 +31,8 @@ const KINDS: [Kind; 9] = [
     Kind::Undiallable,
     Kind::LogHangs,
     Kind::StateHangs,
+    Kind::LargePacketsLost,
+    Kind::DiskNearlyFull,
 ];
 
 pub(crate) struct Lasting {
@@ -48,12 +53,17 @@ impl Lasting {
         }
         victims.truncate(rng.random_range(1..=(members.len() - 1) / 2));
         let mut lasting = Self { damages: Vec::new(), described: Vec::new() };
+        if rng.random() {
+            world.shared.avoided.lock().clone_from(&victims);
+            lasting.described.push(format!("{} get no requests", crate::promise::names(&victims)));
+        }
         for id in victims {
             let others: Vec<_> = members.iter().filter(|other| **other != id).collect();
             let count = if rng.random_ratio(1, 4) { 2 } else { 1 };
             for kind in kinds.sample(&mut rng, count) {
                 let Some(other) = others.choose(&mut rng) else { continue };
-                if let Some(damage) = Damage::draw(*kind, id, Host::Node(**other), &mut rng) {
+                if let Some(damage) = Damage::draw(world, *kind, id, Host::Node(**other), &mut rng)
+                {
                     damage.begin(world);
                     lasting.damages.push(damage);
                     lasting.described.push(damage.to_string());
@@ -72,6 +82,7 @@ impl Lasting {
 
     pub(crate) fn repair(&self, world: &mut World) {
         self.damages.iter().for_each(|damage| damage.repair(world));
+        world.shared.avoided.lock().clear();
         world.restart_all();
         world.event("heal", None, "the lasting faults");
     }

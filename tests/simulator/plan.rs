@@ -99,10 +99,11 @@ pub(crate) enum Kind {
     StateHangs,
     WrongClock,
     StateFault,
+    LargePacketsLost,
 }
 
 impl Kind {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Kill,
         Self::PowerCut,
         Self::DiskStops,
@@ -123,6 +124,7 @@ impl Kind {
         Self::StateHangs,
         Self::WrongClock,
         Self::StateFault,
+        Self::LargePacketsLost,
     ];
 
     fn bit(self) -> u32 {
@@ -144,9 +146,10 @@ impl Plan {
             false => ([16, 40, 100, 400], [4, 20, 100, 1000]),
         };
         let kinds = Kind::ALL.into_iter().filter(|kind| match kind {
-            // It has a generator of its own, so that the seeds that tests have chosen keep their
-            // worlds.
+            // These have generators of their own, so that the seeds that tests have chosen keep
+            // their worlds.
             Kind::StateFault => self::rng(seed, "state faults").random_ratio(2, 3),
+            Kind::LargePacketsLost => self::rng(seed, "large packets").random_ratio(2, 3),
             _ => rng.random_ratio(2, 3),
         });
         let mut plan = Self {

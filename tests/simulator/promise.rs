@@ -4,7 +4,11 @@
 //! reach each other, every node that can reach one of them hands out the one-time prekeys that
 //! pools and limits allow, within five seconds or thirty round trips, whichever is longer. And a
 //! node that hands out none for so long says so, promised or not: it is not ready, it logs a
-//! warning, and it lists an alarm.
+//! warning, and it lists an alarm. If the healthy majority exists without it, it also fails the
+//! health check of load balancers.
+//!
+//! The same holds for uploads, if the disks of that majority have room. So a sick node must do no
+//! more harm than a dead one.
 //!
 //! During a split, a user in transit needs such a majority in both shards, and the time that its
 //! round spends on the links. A node whose own disk hangs cannot start the group of a new shard or
@@ -24,7 +28,7 @@ use oncekey_types::{LogIndex, NodeId, ShardId, UserHash};
 
 use crate::{
     network::Host,
-    workload::{Claim, Probed},
+    workload::{Claim, Probed, Stage},
     world::World,
 };
 
@@ -53,6 +57,13 @@ impl Limit {
     fn observed(self, world: &World) -> Duration {
         self.of(world) + world.shared.stage().probe_every()
     }
+}
+
+/// What a probe asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Fetch,
+    Upload,
 }
 
 /// What the running members say about themselves at one moment.
@@ -90,7 +101,12 @@ impl Replicas {
     }
 
     /// Every majority of the shard's voters that the promise is about.
-    fn healthy_majorities(&self, world: &World, shard: ShardId) -> Vec<Vec<NodeId>> {
+    fn healthy_majorities(
+        &self,
+        world: &World,
+        shard: ShardId,
+        request: Request,
+    ) -> Vec<Vec<NodeId>> {
         let newest = self
             .of_shard(shard)
             .map(|(_, replica)| replica)
@@ -98,8 +114,10 @@ impl Replicas {
         let Some(ShardStatus { voters, .. }) = newest else { return Vec::new() };
         let mut sets = vec![Vec::new()];
         for (id, replica) in self.of_shard(shard) {
-            if voters.contains(&id) && world.has_working_disks(id) && !self.needs_snapshot(replica)
-            {
+            let has_room = request == Request::Fetch || world.has_room(id);
+            let is_healthy =
+                has_room && world.has_working_disks(id) && !self.needs_snapshot(replica);
+            if voters.contains(&id) && is_healthy {
                 let is_linked =
                     |other: &NodeId| reaches(world, id, *other) && reaches(world, *other, id);
                 let joinable = sets.iter().filter(|set| set.iter().all(is_linked));
@@ -174,6 +192,8 @@ pub(crate) struct Watch {
     running: BTreeMap<NodeId, Duration>,
     /// Since when the promise has applied to a node and a user.
     promised: BTreeMap<(NodeId, UserHash), Duration>,
+    /// Since when a healthy majority has existed for a node's user, with or without that node.
+    others_serve: BTreeMap<(NodeId, UserHash), Duration>,
     /// When each user was last seen in transit.
     in_transit: BTreeMap<UserHash, Duration>,
     /// The nodes that were reported, each only once.
@@ -195,6 +215,7 @@ impl Watch {
             began: world.now(),
             running: BTreeMap::new(),
             promised: BTreeMap::new(),
+            others_serve: BTreeMap::new(),
             in_transit: BTreeMap::new(),
             reported: BTreeSet::new(),
             has_served: false,
@@ -213,15 +234,21 @@ impl Watch {
         let mut violations = Vec::new();
         self.running.retain(|id, _| replicas.0.contains_key(id));
         self.promised.retain(|(id, _), _| replicas.0.contains_key(id));
+        self.others_serve.retain(|(id, _), _| replicas.0.contains_key(id));
         self.has_served = replicas.0.len() == world.members().len();
-        for user in world.shared.probed_users.lock().clone() {
+        for (user, request) in probes(world) {
             let shards = world.splits.needed_by(user);
             if shards.len() > 1 {
                 self.in_transit.insert(user, now);
             }
-            let majorities: Vec<_> =
-                shards.iter().map(|shard| replicas.healthy_majorities(world, *shard)).collect();
+            let majorities: Vec<_> = shards
+                .iter()
+                .map(|shard| replicas.healthy_majorities(world, *shard, request))
+                .collect();
             for (id, status) in replicas.0.iter().map(|(id, status)| (*id, status)) {
+                if world.shared.is_avoided(id) {
+                    continue;
+                }
                 let running = *self.running.entry(id).or_insert(now);
                 let probed = world.shared.probed(id, user);
                 self.has_served &= probed.served > self.began || self.reported.contains(&id);
@@ -246,12 +273,16 @@ impl Watch {
                 let report_limit = Limit::PROMISED.observed(world) + transit;
                 let silent = self.check_report(world, id, running, probed, report_limit);
                 let unlisted = check_alarms(world, running, probed, report_limit);
-                let violation = broken.or(silent).or(unlisted).map(|how| {
+                let others_serve = majorities.iter().all(|sets| !sets.is_empty());
+                let unremoved =
+                    self.check_health(world, (id, user), others_serve, probed, report_limit);
+                let violation = broken.or(silent).or(unlisted).or(unremoved).map(|how| {
                     let shards: Vec<_> = shards.iter().map(ToString::to_string).collect();
-                    format!(
-                        "node-{id} handed out no one-time prekey of shard {} {how}",
-                        shards.join(" and ")
-                    )
+                    let failure = match request {
+                        Request::Fetch => "handed out no one-time prekey",
+                        Request::Upload => "stored no upload",
+                    };
+                    format!("node-{id} {failure} of shard {} {how}", shards.join(" and "))
                 });
                 if let Some(violation) = violation
                     && self.reported.insert(id)
@@ -287,6 +318,29 @@ impl Watch {
         })
     }
 
+    /// A node that hands out no key for longer than the `limit`, while others can, must not go on
+    /// attracting clients.
+    fn check_health(
+        &mut self,
+        world: &World,
+        probe: (NodeId, UserHash),
+        others_serve: bool,
+        probed: Probed,
+        limit: Duration,
+    ) -> Option<String> {
+        if !others_serve {
+            self.others_serve.remove(&probe);
+            return None;
+        }
+
+        let since = probed.served.max(*self.others_serve.entry(probe).or_insert(world.now()));
+        let Claim { first, asked, .. } = probed.healthy.filter(|claim| claim.is_well)?;
+        // A node that has just become healthy may have its first key on the way.
+        let has_insisted = asked >= first + Limit::AFTER_READY.observed(world);
+        (has_insisted && asked > since + limit)
+            .then(|| format!("from {since:.1?} to {asked:.1?}, and passes its health check"))
+    }
+
     fn check_report(
         &mut self,
         world: &World,
@@ -312,6 +366,16 @@ impl Watch {
         };
         Some(format!("from {since:.1?} to {asked:.1?}, and {silence}"))
     }
+}
+
+/// The users for whom the probes send requests now.
+fn probes(world: &World) -> Vec<(UserHash, Request)> {
+    let shared = &world.shared;
+    let fetched = shared.probed_users.lock().clone();
+    let uploader = shared.uploader.lock().filter(|_| shared.stage() == Stage::Lasting);
+
+    let fetches = fetched.into_iter().map(|user| (user, Request::Fetch));
+    fetches.chain(uploader.map(|user| (user, Request::Upload))).collect()
 }
 
 /// A node that hands out no key for longer than the `limit` must not go on saying that all is well.

@@ -255,6 +255,11 @@ impl World {
         })
     }
 
+    /// Whether the disk of a running node has room for new keys.
+    pub(crate) fn has_room(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| !node.disk_space().is_in_reserve())
+    }
+
     /// When the running process of a node has last logged a warning or an error.
     pub(crate) fn warned_at(&self, id: NodeId) -> Option<Duration> {
         self.messages.warned_at(self.machine(id)?.runtime()?)

@@ -221,10 +221,11 @@ fn pip_install() -> Result<Command> {
 /// Installs Kubernetes, Helm and a server of S3, against which `tests/interop` tries the
 /// deployment files and backups.
 fn servers() -> Result<()> {
-    // They are written in Go, and need no other package.
+    // They are written in Go, and need no other package. Kubernetes has the oldest version that
+    // the chart supports.
     conda("target/servers")?
         .arg("--no-deps")
-        .args(["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"])
+        .args(["kubernetes-server=1.30.3", "kubernetes-client=1.30.3", "etcd=3.4.16"])
         .args(["kubernetes-helm=4.2.0", "seaweedfs=4.18"])
         .run()
 }

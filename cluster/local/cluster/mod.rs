@@ -287,6 +287,11 @@ impl<R: NodeRecorder> Cluster<R> {
         Ok(())
     }
 
+    /// Kills all nodes, and removes the folder if it is temporary.
+    pub fn discard(mut self) {
+        self.nodes.clear();
+    }
+
     /// Writes the configuration of a node that is in the plan, and adds the node without starting
     /// it.
     pub(crate) fn add(&mut self, id: NodeId, home: Home) -> Result<()> {

@@ -4,4 +4,4 @@ description: One region of an Oncekey cluster, a server for one-time prekeys
 type: application
 version: 0.1.0
 appVersion: 0.1.0
-kubeVersion: ">=1.34.0-0"
+kubeVersion: ">=1.30.0-0"

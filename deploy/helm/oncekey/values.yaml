@@ -86,15 +86,13 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 
-# A node reads its `node.zone` from a label that Kubernetes copies from the machine to the pod.
-# Kubernetes 1.34 does so only with the feature gate PodTopologyLabelsAdmission: enable that first,
-# and then this setting.
-topologyLabelsGateEnabled: false
-
 # The Service `oncekey`, for clients.
 service:
   type: LoadBalancer
   annotations: {}
+  # Nodes without a quorum are not ready, but they still serve bundles without one-time prekeys.
+  # Turn this off if no load balancer in front of the Service checks /healthz.
+  publishNotReadyAddresses: true
 
 peers:
   # How the regions reach each other's pods. Either way, ExternalDNS publishes the names POD.DOMAIN

@@ -7,7 +7,10 @@ use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -57,6 +60,8 @@ pub struct Location {
     dir: Option<PathBuf>,
     /// The location as the operator wrote it, for messages.
     name: String,
+    /// The bytes of files that were read or written, here or in a subfolder.
+    transferred: Arc<AtomicU64>,
 }
 
 impl Location {
@@ -100,7 +105,23 @@ impl Location {
 
     /// The location `root` in an open store.
     pub fn within(store: Arc<dyn ObjectStore>, root: Path, name: &str) -> Self {
-        Self { uploads: Arc::clone(&store), store, root, dir: None, name: name.to_owned() }
+        Self {
+            uploads: Arc::clone(&store),
+            store,
+            root,
+            dir: None,
+            name: name.to_owned(),
+            transferred: Arc::default(),
+        }
+    }
+
+    /// How many bytes of backups have been read or written through this location and its clones.
+    pub fn transferred(&self) -> u64 {
+        self.transferred.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_transferred(&self, bytes: usize) {
+        self.transferred.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// The subfolder `name` of this location.
@@ -293,7 +314,7 @@ impl Download {
                     return Ok(bytes);
                 }
                 Err(error) if self.offset == self.began_at => return Err(error),
-                Err(error) => tracing::debug!(%error, "a download was interrupted, and continues"),
+                Err(error) => tracing::warn!(%error, "a download was interrupted, and continues"),
             }
 
             // If the file has been replaced meanwhile, the caller notices that by its digest.
@@ -342,6 +363,8 @@ struct Bucket {
 impl Bucket {
     #[cfg(feature = "s3")]
     fn open(name: &str) -> Result<Self, LocationError> {
+        use std::time::Duration;
+
         use object_store::{RetryConfig, aws::AmazonS3Builder};
 
         // This fails if the process already has a crypto provider. The HTTP client then uses that
@@ -353,14 +376,26 @@ impl Bucket {
             // name server is down.
             builder = builder.with_config("aws_connect_timeout".parse()?, "25s");
         }
-        let store = Arc::new(builder.clone().build()?);
 
-        // The client cannot tell a slow upload from a silent server, and by default gives a part
-        // only 30 seconds.
-        let retry_timeout = std::time::Duration::from_secs(15 * 60);
-        let builder = builder.with_retry(RetryConfig { retry_timeout, ..RetryConfig::default() });
-        let uploads = Arc::new(builder.with_config("aws_timeout".parse()?, "5m").build()?);
-        Ok(Self { store, uploads })
+        // By default, the client gives up after ten retries, which may take only a few seconds.
+        let retry_for = |minutes: u64| RetryConfig {
+            retry_timeout: Duration::from_secs(minutes * 60),
+            max_retries: usize::MAX,
+            ..RetryConfig::default()
+        };
+
+        // A download fails if the bucket is silent, not if it is slow.
+        let store = builder.clone().with_retry(retry_for(3));
+        let store = store.with_config("aws_read_timeout".parse()?, "30s");
+        let store = store.with_config("aws_timeout".parse()?, "24h");
+
+        // The client does not see how far an upload has got. But the kernel does, and the client
+        // has it close a connection on which the bucket takes no bytes for 30 seconds. This timeout
+        // is for a bucket that takes a whole part and never answers. A retry is not signed again,
+        // and S3 accepts a signature for 15 minutes.
+        let uploads = builder.with_retry(retry_for(14));
+        let uploads = uploads.with_config("aws_timeout".parse()?, "12m");
+        Ok(Self { store: Arc::new(store.build()?), uploads: Arc::new(uploads.build()?) })
     }
 
     #[cfg(not(feature = "s3"))]

@@ -182,7 +182,7 @@ async fn take_file(
             }
             Err(CopyError::Store(error)) => return Err(TakeError::Store(error)),
             Err(CopyError::Stream(error)) => {
-                tracing::debug!(name, error, "a file of the backup was interrupted");
+                tracing::warn!(name, error, "a node broke off a file of the backup");
                 reason = error;
             }
         }
@@ -213,6 +213,7 @@ async fn copy(
     let mut frames = Frames::new(stream.hashes);
     let copied = async {
         while let Some(bytes) = stream.next().await.map_err(CopyError::Stream)? {
+            location.count_transferred(bytes.len());
             frames.push(&bytes);
             while let Some(frame) = frames.next()? {
                 writer.put(frame).await.map_err(|error| CopyError::Store(error.into()))?;

@@ -103,6 +103,7 @@ pub(crate) async fn read_file<E: From<VerifyError>>(
     let mut bytes = location.read(&file.name).await.map_err(unreadable)?;
     let mut frames = Frames::new(file.hashes);
     while let Some(bytes) = bytes.try_next().await.map_err(unreadable)? {
+        location.count_transferred(bytes.len());
         frames.push(&bytes);
         while let Some(frame) = frames.next().map_err(damaged)? {
             each(frame.slice(LENGTH_BYTES..)).await?;

@@ -269,9 +269,14 @@ impl From<Refusal> for Problem {
             Refusal::NumberTooHigh { given: _, highest } => {
                 (Code::LimitExceeded, Extensions { limit: Some(highest), ..none })
             }
-            Refusal::PoolFull { count, given: _, limit } => (
+            Refusal::PoolFull { kind, count, given: _, limit } => (
                 Code::PoolFull,
-                Extensions { count: Some(count.into()), limit: Some(limit.into()), ..none },
+                Extensions {
+                    kind: Some(kind),
+                    count: Some(count.into()),
+                    limit: Some(limit.into()),
+                    ..none
+                },
             ),
             Refusal::TooManyKinds { limit } => {
                 (Code::LimitExceeded, Extensions { limit: Some(limit.into()), ..none })

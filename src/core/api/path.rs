@@ -31,6 +31,9 @@ pub const TLOG_CHECKPOINT: &str = "/v1/tlog/{epoch}/checkpoint";
 pub const TLOG_TILE: &str = "/v1/tlog/{epoch}/tile/{*tile}";
 /// `GET`, for load balancers: whether to send clients to this node.
 pub const HEALTHZ: &str = "/healthz";
+/// The query of [`HEALTHZ`] with which a node passes that can serve only bundles without one-time
+/// prekeys.
+pub const ALLOW_DEGRADED: &str = "allow=degraded";
 
 pub const LIVEZ: &str = "/livez";
 pub const READYZ: &str = "/readyz";

@@ -175,8 +175,8 @@ pub enum Refusal {
     /// remaining numbers.
     #[error("the sequence number or epoch {given} is too far ahead; use at most {highest}")]
     NumberTooHigh { given: u64, highest: u64 },
-    #[error("the pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
-    PoolFull { count: u32, given: u32, limit: u32 },
+    #[error("the {kind} pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
+    PoolFull { kind: PreKeyKind, count: u32, given: u32, limit: u32 },
     #[error("the device already has the maximum of {limit} kinds of one-time prekeys")]
     TooManyKinds { limit: u32 },
     #[error(

@@ -118,6 +118,10 @@ pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;
 /// fetched. Above this limit, those that refill soonest are dropped.
 pub const OVERFLOW_CALLERS_MAX: usize = 256;
 
+/// How long a node keeps a backup open while its reader takes nothing. The reader pauses whenever
+/// its object store is slow or refuses, so this is longer than it retries an upload.
+pub const BACKUP_PAUSE_MAX: Duration = Duration::from_secs(30 * 60);
+
 /// The latest epoch that a restore may start, in Unix milliseconds (the year 2065). After a
 /// restore, the 32-bit registration ids continue from the epoch in seconds, so a clock that is far
 /// ahead could otherwise exhaust them.

@@ -248,7 +248,12 @@ fn node_info() -> NodeInfo {
 
 fn purposes() -> Vec<Purpose> {
     vec![
-        Purpose::Serve { by: NodeId(2), class: Class::Data },
+        Purpose::Serve {
+            by: NodeId(2),
+            class: Class::Data,
+            is_relayed: false,
+            padding: Default::default(),
+        },
         Purpose::Relay { by: NodeId(2), to: NodeId(3), target: NodeId(4), class: Class::Control },
         Purpose::Ask { kind: Join::KIND, request: encoded(&Join(node_info())).into() },
     ]
@@ -260,7 +265,7 @@ fn hello_replies() -> Vec<HelloReply> {
     let progress = progress();
     let protocol = Protocols::default().newest;
     vec![
-        HelloReply::Welcome { protocol, node, incarnation, progress },
+        HelloReply::Welcome { protocol, node, incarnation, progress, padding: Default::default() },
         HelloReply::UnknownIncarnation { node, incarnation, progress },
         HelloReply::Reply { node, reply: Bytes::from_static(b"\x00") },
         HelloReply::Refused { reason: "another cluster".to_owned() },

@@ -66,7 +66,9 @@
 //! Many failures are less clean than a crash. A leader whose disk hangs, that nobody can connect
 //! to, or whose entries do not get through raises a [`GroupAlarm`] and stops reporting that it
 //! leads, so the others elect a new leader (`group/monitor.rs`). If only the link between two nodes
-//! is cut, a third one relays their connections (`transport/routes.rs`, ADR 16).
+//! is cut, a third one relays their connections (`transport/routes.rs`, ADR 16). A link that loses
+//! only large packets counts as cut, because greetings and some pings are padded
+//! (`transport/wire.rs`). A full disk stops uploads only if the quorum needs it (`node/quota.rs`).
 //!
 //! # Snapshots
 //!

@@ -32,7 +32,8 @@
 //! Bob's phone, or a backend on its behalf, sends `POST /v1/users/bob/devices/1/keys` to any node.
 //!
 //! 1. The request is admitted like a fetch. If the device has signed it, `auth/screening.rs`
-//!    decides who pays for checking that signature, and `auth/verifier.rs` checks it.
+//!    decides who pays for checking that signature, and `auth/verifier.rs` checks it. Then it waits
+//!    for its turn in `limits/uploads.rs`, so that a burst of publishes cannot overload the node.
 //! 2. `handlers/keys.rs` checks the write's time, charges the signatures of the keys, and has
 //!    `keys/publish.rs` check every key, on a thread of `app/workers.rs` unless the request is
 //!    small.
@@ -64,8 +65,8 @@
 //!   three budgets.
 //! - It has no accounts and issues no tokens; the operator's account system does. It delivers no
 //!   messages.
-//! - It speaks only HTTP/1. Of its configuration, only certificates and the keys of tokens change
-//!   without a restart.
+//! - It speaks only HTTP/1. Of its configuration, only certificates, backend keys and the keys of
+//!   tokens change without a restart.
 //!
 //! # Modules
 //!
@@ -82,7 +83,7 @@
 //! | [`auth`] | tokens and signatures of requests, and the permissions that they give |
 //! | `app` | the state that all handlers share |
 //! | `alarms` | the one list of what is wrong with the cluster, and which failures it can survive |
-//! | `background` | tasks without a request: publishing the transparency log, and logging failures |
+//! | `background` | tasks without a request: publishing the transparency log, reloading files, and logging failures |
 //! | `handlers` | one function for each operation |
 //! | `routes` | the table of operations, and the checks on the way to a handler |
 //! | `server` | starts and stops all of that |

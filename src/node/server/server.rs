@@ -22,7 +22,7 @@ use crate::{
     alarms,
     app::App,
     auth::{Authenticator, KeysError, RequiredAuth},
-    background::{failures, tlog},
+    background::{failures, reload, tlog},
     config::{Auth, Config},
     http::{client, listener::HttpListener, timeouts::Timeouts},
     limits::addresses::Addresses,
@@ -128,10 +128,6 @@ impl Server {
         let admin = bind(network, config.admin).await?;
         let node = Node::start(config.node.clone()).await?;
 
-        let reload = Arc::new(Notify::new());
-        let mut background = JoinSet::new();
-        background.spawn(certificates.reload(&config.tls, node.environment(), Arc::clone(&reload)));
-
         // Build the state that the handlers share.
         let addresses = Arc::new(Addresses::new(config.addresses.clone()));
         let required = RequiredAuth {
@@ -144,6 +140,14 @@ impl Server {
         let app = App::new(&config, node, authenticator, required, certificates, tracing, metrics);
         let app = Arc::new(app);
 
+        let reload = Arc::new(Notify::new());
+        let mut background = JoinSet::new();
+        background.spawn(reload::watch(
+            Arc::clone(&app),
+            config.file.clone(),
+            config.tls.poll_interval,
+            Arc::clone(&reload),
+        ));
         background.spawn(alarms::watch(Arc::clone(&app)));
         background.spawn(failures::watch(Arc::clone(&app)));
         match config.tlog.as_ref().map(|tlog| &tlog.witnesses) {
@@ -207,8 +211,8 @@ impl Server {
         self.app.node.peer_addr()
     }
 
-    /// Returns a handle for reloading certificates. Notifying it makes the node check its
-    /// certificate files at once.
+    /// Returns a handle with which to make the node reload its certificates and backend keys at
+    /// once.
     pub fn reload(&self) -> Arc<Notify> {
         Arc::clone(&self.reload)
     }

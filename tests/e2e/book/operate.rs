@@ -143,9 +143,9 @@ async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
     shell.expect(&page.script("On-Behalf-Of")?, r#""status":"issued""#).await?;
     shell.expect(&page.script("user show")?, "bob").await?;
 
-    let public_key = shell.run(&page.script("backup key")?).await?;
+    shell.run(&page.script("backup key")?).await?;
     shell.run(&page.script("--keep")?).await?;
-    shell.run(&page.script("backup verify")?.replace("PUBLIC_KEY", public_key.trim())).await?;
+    shell.run(&page.script("backup verify")?).await?;
 
     shell.run(&page.script("user erase")?).await?;
     shell.expect("cat erasures.jsonl", r#""user":"mia""#).await?;

@@ -31,6 +31,14 @@ impl Steps {
         Ok(Self::parse(&numbered.concat()))
     }
 
+    /// The steps under the heading `title` of `page`.
+    pub(super) fn under(page: &str, title: &str) -> Result<Self> {
+        let text = read(page)?;
+        let mut sections = text.split("\n#").map(|section| section.trim_start_matches(['#', ' ']));
+        let section = sections.find_map(|section| section.strip_prefix(title));
+        Ok(Self::parse(section.with_context(|| format!("{page} has no heading {title:?}"))?))
+    }
+
     pub(super) fn of_runbook(title: &str) -> Result<Self> {
         let procedure = procedures()?.remove(title);
         procedure.with_context(|| format!("the runbook has no commands under {title:?}"))

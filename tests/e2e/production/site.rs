@@ -137,6 +137,8 @@ impl Site {
             text = text.replace(&format!("{host}:{written}"), &format!("{host}:{port}"));
             if *machine == reader {
                 text = text.replace(&format!("0.0.0.0:{written}"), &format!("0.0.0.0:{port}"));
+                text = text
+                    .replace(&format!("\"127.0.0.1:{written}\""), &format!("\"127.0.0.1:{port}\""));
             }
         }
         Machine::all().fold(text, |text, machine| text.replace(&machine.host(), &machine.ip()))
@@ -199,6 +201,10 @@ impl Site {
 
     fn server(&mut self, machine: Machine) -> Result<&mut Process> {
         self.servers.get_mut(&machine).with_context(|| format!("{machine:?} runs no server"))
+    }
+
+    pub(super) fn reload(&mut self, machine: Machine) -> Result<()> {
+        self.server(machine)?.signal(Signal::HUP)
     }
 
     pub(super) async fn stop(&mut self, machine: Machine) -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{
-    chart::{list, string, strings},
+    chart::{CONTINENTS, list, string, strings},
     control_plane::ControlPlane,
 };
 use crate::support::{file, program};
@@ -19,14 +19,17 @@ const POLICY: &str = "log keys.example.org/0+1+key https://eu.keys.example.org/v
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Kubernetes, etcd and Helm"]
-async fn kubernetes_accepts_the_chart_and_gives_each_node_a_zone() -> Result<()> {
+async fn kubernetes_accepts_the_chart_and_spreads_the_nodes_over_zones() -> Result<()> {
     let plane = ControlPlane::start().await?;
     prepare(&plane).await?;
     plane.shell(&documented("oncekey certs ca")?).await?;
     plane.shell(&documented("kubectl create namespace")?).await?;
     let install = documented("helm upgrade")?;
-    refuses(&plane, &install, "nodes would have no zone").await?;
-    plane.shell("echo 'topologyLabelsGateEnabled: true' >> values.yaml").await?;
+    let render = install.replace("upgrade --install", "template --kube-version 1.30.0");
+    plane.shell(&format!("{render} | kubectl create --dry-run=server --filename -")).await?;
+
+    // The layout with several regions has all the objects of the one with three zones, and more.
+    plane.shell(&format!("cp deploy/helm/{CONTINENTS} values.yaml")).await?;
     plane.shell(&install).await?;
 
     plane.shell(&documented("tlog.key")?).await?;
@@ -175,7 +178,8 @@ async fn check_nodes(plane: &ControlPlane) -> Result<()> {
         let pod = plane.get(&format!("pod/node-{id}")).await?;
         ensure!(pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] == id);
         ensure!(pod["spec"]["subdomain"] == "oncekey-peers");
-        zones.push(string(&pod["metadata"]["labels"][ZONE]).context("no zone")?.to_owned());
+        let machine = plane.get(&format!("node/{}", string(&pod["spec"]["nodeName"])?)).await?;
+        zones.push(string(&machine["metadata"]["labels"][ZONE]).context("no zone")?.to_owned());
         let limit = string(&pod["spec"]["containers"][0]["resources"]["limits"]["memory"])?;
         let limit_bytes = limit.trim_end_matches("Gi").parse::<u64>()? << 30;
         ensure!(limit_bytes >= needed, "{limit} are too little");

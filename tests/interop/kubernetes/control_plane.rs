@@ -51,7 +51,6 @@ impl ControlPlane {
              --tls-cert-file=tls/server.pem --tls-private-key-file=tls/server-key.pem \
              --service-account-issuer=test --service-account-key-file=tls/server.pem \
              --service-account-signing-key-file=tls/server-key.pem \
-             --feature-gates=PodTopologyLabelsAdmission=true \
              --disable-admission-plugins=TaintNodesByCondition,StorageObjectInUseProtection",
             api.port()
         ))?;

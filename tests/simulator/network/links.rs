@@ -79,6 +79,80 @@ pub(crate) enum LinkFault {
     Paused(Host),
     /// Makes each packet between two hosts late, by up to so long.
     Late(Host, Host, Duration),
+    /// Drops only large packets, as a path does whose MTU is smaller than its ends assume.
+    LargePackets(PacketFilter),
+}
+
+/// Selects the packets between nodes that are too large for their path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PacketFilter {
+    pub(crate) host: Host,
+    /// The other end of the path, or `None` for all other nodes.
+    pub(crate) other: Option<Host>,
+    pub(crate) direction: Direction,
+    /// The largest payload that gets through.
+    pub(crate) max_bytes: usize,
+    pub(crate) connections: Connections,
+}
+
+/// The way of a packet, as [`PacketFilter::host`] sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Direction {
+    Inbound,
+    Outbound,
+    Both,
+}
+
+/// The connections that take the faulty path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Connections {
+    All,
+    /// Every third of those that are open, because a router has moved only their flows. `offset`
+    /// says which third, and `last` is the number of the newest connection.
+    SomeOpen {
+        offset: u64,
+        last: u64,
+    },
+}
+
+impl PacketFilter {
+    fn is_on(self, path: Path) -> bool {
+        let is_other = |end: Host| self.other.is_none_or(|other| other == end);
+        let is_inbound = path.to == self.host && is_other(path.from);
+        let is_outbound = path.from == self.host && is_other(path.to);
+        path.is_between_nodes()
+            && match self.direction {
+                Direction::Inbound => is_inbound,
+                Direction::Outbound => is_outbound,
+                Direction::Both => is_inbound || is_outbound,
+            }
+    }
+
+    fn affects(self, connection: u64) -> bool {
+        match self.connections {
+            Connections::All => true,
+            Connections::SomeOpen { offset, last } => {
+                connection <= last && connection % 3 == offset
+            }
+        }
+    }
+}
+
+impl fmt::Display for PacketFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, max_bytes, .. } = self;
+        let other = self.other.map_or("the other nodes".to_owned(), |other| other.to_string());
+        write!(f, "packets above {max_bytes} bytes are lost ")?;
+        match self.direction {
+            Direction::Inbound => write!(f, "from {other} to {host}")?,
+            Direction::Outbound => write!(f, "from {host} to {other}")?,
+            Direction::Both => write!(f, "between {host} and {other}")?,
+        }
+        match self.connections {
+            Connections::All => Ok(()),
+            Connections::SomeOpen { .. } => f.write_str(", on a third of the open connections"),
+        }
+    }
 }
 
 impl fmt::Display for LinkFault {
@@ -93,6 +167,7 @@ impl fmt::Display for LinkFault {
             Self::Held(a, b) => write!(f, "packets between {a} and {b} are held back"),
             Self::Paused(host) => write!(f, "{host} is paused"),
             Self::Late(a, b, by) => write!(f, "packets between {a} and {b} are up to {by:?} late"),
+            Self::LargePackets(filter) => filter.fmt(f),
         }
     }
 }
@@ -154,9 +229,22 @@ impl Links {
             LinkFault::Undiallable(host) => dialled.to == host && path.is_between_nodes(),
             LinkFault::Outage(host) => path.touches(host) && path.is_between_nodes(),
             LinkFault::Isolation(host) => path.touches(host),
-            LinkFault::Held(..) | LinkFault::Paused(_) | LinkFault::Late(..) => false,
+            LinkFault::Held(..)
+            | LinkFault::Paused(_)
+            | LinkFault::Late(..)
+            | LinkFault::LargePackets(_) => false,
         };
         self.faults.iter().any(cuts) || self.powerless.iter().any(|host| path.touches(*host))
+    }
+
+    /// Whether a packet of `bytes` is too large for the path that `connection` takes.
+    pub(super) fn is_too_large(&self, path: Path, connection: u64, bytes: usize) -> bool {
+        self.faults.iter().any(|fault| match *fault {
+            LinkFault::LargePackets(filter) => {
+                bytes > filter.max_bytes && filter.is_on(path) && filter.affects(connection)
+            }
+            _ => false,
+        })
     }
 
     pub(super) fn is_held(&self, path: Path) -> bool {

@@ -21,9 +21,9 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{plan::Plan, trace::Trace};
-pub(crate) use links::{Host, LinkFault};
+pub(crate) use links::{Connections, Direction, Host, LinkFault, PacketFilter};
 use links::{Links, Path};
-use pipe::{Close, Pipe};
+use pipe::{Close, PACKET_BYTES, Pipe};
 pub(crate) use sockets::Sockets;
 
 /// Clones share the network.
@@ -121,9 +121,17 @@ impl SimNetwork {
         }
     }
 
-    /// Whether `from` can open a connection to `to` and use it.
+    /// Whether `from` can open a connection to `to`, and use it for packets of any size.
     pub(crate) fn can_dial(&self, from: Host, to: Host) -> bool {
-        self.state().can_dial(Path { from, to, is_outgoing: true })
+        let state = self.state();
+        let path = Path { from, to, is_outgoing: true };
+        let loses_large = |path| state.links.is_too_large(path, state.opened + 1, PACKET_BYTES);
+        state.can_dial(path) && !loses_large(path) && !loses_large(path.back())
+    }
+
+    /// The number of the newest connection.
+    pub(crate) fn last_connection(&self) -> u64 {
+        self.state().opened
     }
 
     /// Stops the connections that are open between two hosts for ever, without telling either. New
@@ -164,7 +172,8 @@ impl State {
         let backlog = self.listeners.get_mut(&(path.to, port))?;
         self.opened += 1;
         let end = End { connection: self.opened, side: 0 };
-        self.connections.insert(end.connection, [path, path.back()].map(Pipe::new));
+        let pipes = [path, path.back()].map(|path| Pipe::new(path, end.connection));
+        self.connections.insert(end.connection, pipes);
         backlog.waiting.push_back((end.other(), path.from));
         backlog.acceptor.take().into_iter().for_each(Waker::wake);
         Some(end)

@@ -18,7 +18,7 @@ use super::links::{Links, Path};
 
 /// Bytes that may be written and not read yet, which is about what Linux allows.
 const WINDOW_BYTES: usize = 4 << 20;
-const PACKET_BYTES: usize = 1448;
+pub(super) const PACKET_BYTES: usize = 1448;
 /// With so many packets on their way, the receiver reports a loss before the sender's timer
 /// expires.
 const FAST_RETRANSMIT_PACKETS: usize = 4;
@@ -36,6 +36,8 @@ enum Segment {
 
 pub(super) struct Pipe {
     pub(super) path: Path,
+    /// The number of its connection.
+    connection: u64,
     unsent: BytesMut,
     /// Is sent after the last byte.
     closing: Option<Close>,
@@ -58,9 +60,10 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    pub(super) fn new(path: Path) -> Self {
+    pub(super) fn new(path: Path, connection: u64) -> Self {
         Self {
             path,
+            connection,
             unsent: BytesMut::new(),
             closing: None,
             flying: VecDeque::new(),
@@ -154,7 +157,10 @@ impl Pipe {
         let timeout = links.retransmit_after(path);
         // If only the way back is cut, bytes arrive until the sender misses their acknowledgement.
         self.unacknowledged = links.is_cut(path.back()).then(|| self.unacknowledged.unwrap_or(now));
-        if links.is_cut(path) || self.unacknowledged.is_some_and(|since| now >= since + timeout) {
+        let is_overdue = self.unacknowledged.is_some_and(|since| now >= since + timeout);
+        let packet_bytes = self.unsent.len().min(PACKET_BYTES);
+        let is_too_large = links.is_too_large(path, self.connection, packet_bytes);
+        if links.is_cut(path) || is_overdue || is_too_large {
             let pause = self.retry.map_or(timeout, |(_, pause)| 2 * pause);
             self.retry = Some((now + pause, pause));
             return;

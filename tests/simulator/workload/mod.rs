@@ -110,7 +110,11 @@ pub(crate) struct Shared {
     pub(crate) drained: AtomicBool,
     pub(crate) in_flight: AtomicUsize,
     pub(crate) members: Mutex<Vec<NodeId>>,
+    /// The members to which clients send no requests.
+    pub(crate) avoided: Mutex<Vec<NodeId>>,
     pub(crate) probed_users: Mutex<Vec<UserHash>>,
+    /// The user whose keys the probes upload.
+    pub(crate) uploader: Mutex<Option<UserHash>>,
     probes: Mutex<BTreeMap<(NodeId, UserHash), Probed>>,
     /// The registered installation of each device that publishes, which signs its reads.
     devices: Mutex<BTreeMap<(UserId, DeviceId), Arc<Device>>>,
@@ -137,8 +141,13 @@ impl Shared {
         *self.stage.lock() = stage;
     }
 
+    pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
+        self.avoided.lock().contains(&node)
+    }
+
     pub(crate) fn is_probed(&self, node: NodeId) -> bool {
-        self.probes.lock().keys().any(|(probed, _)| *probed == node)
+        let uploader = *self.uploader.lock();
+        self.probes.lock().keys().any(|(probed, user)| *probed == node && Some(*user) != uploader)
     }
 
     pub(crate) fn probed(&self, node: NodeId, user: UserHash) -> Probed {
@@ -212,9 +221,10 @@ pub(crate) async fn run(
         clients.recorder.event(record::AUTHENTICATED, None, "");
     }
     clients.form().await?;
-    let (owners, probed_owners, _, large) = tokio::try_join!(
+    let (owners, probed_owners, uploader, _, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
         clients.register_all(&probed, 1),
+        clients.register_uploader(),
         clients.register_all(&quiet, 1),
         clients.register_large(),
     )?;
@@ -237,7 +247,7 @@ pub(crate) async fn run(
     tasks.spawn(clients.clone().split());
     tasks.spawn(clients.clone().raise_replicas());
     tasks.spawn(clients.clone().change_regions());
-    tasks.spawn(clients.clone().probe_all(probed_owners));
+    tasks.spawn(clients.clone().probe_all(probed_owners, uploader));
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
@@ -297,7 +307,9 @@ impl Clients {
         rng: &mut StdRng,
     ) -> Result<Recorded> {
         let public = |id: &NodeId| format!("{}:{PUBLIC}", Host::Node(*id));
-        let mut endpoints: Vec<_> = self.shared.members.lock().iter().map(public).collect();
+        let mut members = self.shared.members.lock().clone();
+        members.retain(|member| !self.shared.is_avoided(*member));
+        let mut endpoints: Vec<_> = members.iter().map(public).collect();
         endpoints.shuffle(rng);
         let mut config = self.config(&endpoints, caller.clone())?;
         config.nearest_first = rng.random();

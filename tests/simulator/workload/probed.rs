@@ -8,11 +8,13 @@ use oncekey_types::{ShardMap, UserId};
 /// What a probe has seen.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Probed {
-    /// When the node last handed out what the pool allows. The history shows whether an empty pool
-    /// was empty.
+    /// When the node last stored an upload, or handed out what the pool allows. The history shows
+    /// whether an empty pool was empty.
     pub(crate) served: Duration,
     /// Whether it has passed its readiness check.
     pub(crate) ready: Option<Claim>,
+    /// Whether it has passed the health check of load balancers.
+    pub(crate) healthy: Option<Claim>,
     /// Whether its list of alarms was empty.
     pub(crate) without_alarms: Option<Claim>,
 }

@@ -1,4 +1,5 @@
 //! Callers that each ask one node for keys of one user, to see whether that node keeps the promise.
+//! While faults last, each node also gets uploads that are larger than a packet.
 //!
 //! A probe asks at regular times, whether or not its last fetch has an answer, so a fetch that
 //! hangs does not hide that the node serves again.
@@ -7,22 +8,19 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use bytes::Bytes;
-use oncekey_api::{
-    bundle::Fetched,
-    cluster::{Cluster, Health},
-    path,
-};
+use oncekey_api::{bundle::Fetched, cluster::Cluster, path};
 use oncekey_client::{
     http::{Backoff, HttpTransport},
     internal::{AttemptFailure, Call, Method, PoolRefill},
 };
 use oncekey_harness::{Recorded, accounts::Bearer};
-use oncekey_types::{CallerId, NodeId, UserHash, UserId};
+use oncekey_types::{CallerId, DeviceId, NodeId, UserHash, UserId};
 use parking_lot::Mutex;
 use rand::RngExt as _;
+use serde::de::IgnoredAny;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Clients, Shared, Stage, call, fetch, is_committed, probed::Claim};
+use super::{Clients, Shared, Stage, call, caller_of, fetch, is_committed, probed::Claim};
 use crate::{
     clock::now,
     keys::Publisher,
@@ -38,15 +36,18 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(2_500);
 /// A pool is filled up to this many keys, which last for a few seconds.
 const POOL_KEYS: u32 = 64;
 const REFILL_EVERY: Duration = Duration::from_secs(2);
+/// So many one-time prekeys fill more than one packet between nodes.
+const UPLOAD_KEYS: usize = 16;
 
 impl Clients {
     /// Probes every member, from the end of the passing faults until the end of the run. Each of
     /// the `owners` has the only device of a user from [`users`](super::probed::users).
-    pub(super) async fn probe_all(self, owners: Vec<Publisher>) -> Result<()> {
+    pub(super) async fn probe_all(self, owners: Vec<Publisher>, uploader: Publisher) -> Result<()> {
         while self.shared.stage() == Stage::Faults {
             sleep(Duration::from_millis(50)).await;
         }
         let mut tasks = JoinSet::new();
+        tasks.spawn(self.clone().probe_uploads(uploader));
         for owner in owners {
             let user = owner.device.user();
             for node in self.shared.members.lock().clone() {
@@ -57,11 +58,65 @@ impl Clients {
         tasks.join_all().await.into_iter().collect()
     }
 
+    /// Registers the device whose keys the probes upload. Its writes are not recorded, because
+    /// nobody waits for their outcomes, and nobody fetches its keys.
+    pub(super) async fn register_uploader(&self) -> Result<Publisher> {
+        let user = UserId::new("uploader")?;
+        *self.shared.uploader.lock() = Some(UserHash::of(&user));
+        let mut uploader = Publisher::new(user, DeviceId(1), true, self.rng("uploader's keys"));
+
+        let caller = caller_of(&uploader)?;
+        let register = uploader.register(1)?;
+        let mut rng = self.rng("uploader");
+        while self
+            .nodes(&caller, &mut rng)?
+            .unrecorded()
+            .call::<IgnoredAny>(&register)
+            .await
+            .is_err()
+        {
+            sleep(self.shared.stage().probe_every()).await;
+        }
+        Ok(uploader)
+    }
+
+    /// Sends uploads to each member while faults last.
+    async fn probe_uploads(self, mut uploader: Publisher) -> Result<()> {
+        let user = uploader.device.user().clone();
+        let caller = CallerId::new(user.as_str())?;
+        let mut uploading = JoinSet::new();
+
+        while self.shared.stage() != Stage::Ending {
+            sleep(self.shared.stage().probe_every()).await;
+            if self.shared.stage() != Stage::Lasting {
+                continue;
+            }
+
+            let upload = uploader.replenish(PoolRefill { keys: UPLOAD_KEYS, replace: true })?;
+            let members = self.shared.members.lock().clone();
+            for node in members.into_iter().filter(|node| !self.shared.is_avoided(*node)) {
+                let endpoint = format!("{}:{PUBLIC}", Host::Node(node));
+                let public = self.only(endpoint, FETCH_TIMEOUT, &caller)?;
+                let probe = (node, UserHash::of(&user));
+                let shared = Arc::clone(&self.shared);
+                let upload = upload.clone();
+                uploading.spawn(async move {
+                    if public.call::<IgnoredAny>(&upload).await.is_ok() {
+                        shared.probes.lock().entry(probe).or_default().served = now();
+                    }
+                });
+            }
+        }
+        Ok(())
+    }
+
     async fn probe(self, node: NodeId, user: UserId) -> Result<()> {
         let (caller, hash) = (CallerId::new(format!("probe-{node}-{user}"))?, UserHash::of(&user));
         let mut rng = self.rng(caller.as_str());
         let public = self.only(format!("{}:{PUBLIC}", Host::Node(node)), FETCH_TIMEOUT, &caller)?;
         let public = Recorded::new(public, self.recorder.clone(), caller.clone());
+        let balancer =
+            self.only(format!("{}:{PUBLIC}", Host::Node(node)), READY_TIMEOUT, &caller)?;
         let admin =
             self.only(format!("{}:{ADMIN}", Host::loopback(node)), READY_TIMEOUT, &caller)?;
         // Fetches without an outcome are sent again instead of new ones, so that few are left at
@@ -70,6 +125,11 @@ impl Clients {
         let mut asking = JoinSet::new();
         sleep(self.shared.stage().probe_every().mul_f64(rng.random())).await;
         for request in (0..).take_while(|_| self.shared.stage() != Stage::Ending) {
+            if self.shared.is_avoided(node) {
+                sleep(self.shared.stage().probe_every()).await;
+                continue;
+            }
+
             let again = undecided.lock().pop();
             let fetch = again.map_or_else(|| fetch(&user, &format!("p{request}"), None), Ok)?;
             let (public, undecided) = (public.clone(), Arc::clone(&undecided));
@@ -84,7 +144,8 @@ impl Clients {
             });
             if now() > self.shared.probed(node, hash).served + SUSPECT_AFTER {
                 let shared = Arc::clone(&self.shared);
-                asking.spawn(ask_for_health(admin.clone(), shared, node, user.clone()));
+                let listeners = Listeners { public: balancer.clone(), admin: admin.clone() };
+                asking.spawn(ask_for_health(listeners, shared, node, user.clone()));
             }
             sleep(self.shared.stage().probe_every()).await;
         }
@@ -128,15 +189,28 @@ impl Clients {
     }
 }
 
+/// The transports to the two listeners of one node.
+struct Listeners {
+    public: HttpTransport,
+    admin: HttpTransport,
+}
+
 /// Notes what `node` says about its health while it hands out no key of `user`.
-async fn ask_for_health(admin: HttpTransport, shared: Arc<Shared>, node: NodeId, user: UserId) {
+async fn ask_for_health(listeners: Listeners, shared: Arc<Shared>, node: NodeId, user: UserId) {
+    let Listeners { public, admin } = listeners;
     let get = |path: &str| call(Method::Get, path.to_owned(), Bytes::new());
     let probe = (node, UserHash::of(&user));
     let asked = now();
-    if let Some(is_ready) = is_ready(&admin, &get(path::READYZ)).await {
+    if let Some(is_ready) = passes(&admin, &get(path::READYZ)).await {
         let mut probes = shared.probes.lock();
         let ready = &mut probes.entry(probe).or_default().ready;
         *ready = Some(Claim::after(*ready, is_ready, asked));
+    }
+    let asked = now();
+    if let Some(is_healthy) = passes(&public, &get(path::HEALTHZ)).await {
+        let mut probes = shared.probes.lock();
+        let healthy = &mut probes.entry(probe).or_default().healthy;
+        *healthy = Some(Claim::after(*healthy, is_healthy, asked));
     }
     let asked = now();
     if let Ok(answer) = admin.call::<Cluster>(&get(path::CLUSTER)).await {
@@ -146,9 +220,9 @@ async fn ask_for_health(admin: HttpTransport, shared: Arc<Shared>, node: NodeId,
     }
 }
 
-/// None if the node does not say.
-async fn is_ready(admin: &HttpTransport, readyz: &Call) -> Option<bool> {
-    match admin.call::<Health>(readyz).await {
+/// Whether a node passes a `check`, or `None` if it does not say.
+async fn passes(listener: &HttpTransport, check: &Call) -> Option<bool> {
+    match listener.call::<IgnoredAny>(check).await {
         Ok(_) => Some(true),
         Err(error) => {
             let failure = error.attempts().iter().last()?.failure.as_ref()?;

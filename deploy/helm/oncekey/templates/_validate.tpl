@@ -58,10 +58,6 @@
 {{- end }}
 
 {{- define "oncekey.validateKubernetes" -}}
-{{- if and (semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version) (not .Values.topologyLabelsGateEnabled) }}
-  {{- fail "before Kubernetes 1.35, nodes would have no zone: turn on the feature gate PodTopologyLabelsAdmission, and set topologyLabelsGateEnabled" }}
-{{- end }}
-
 {{- /* An upgrade that forgets the policy would stop the log silently. */}}
 {{- $installedPolicy := dig "data" "policy" "" (lookup "v1" "ConfigMap" .Release.Namespace "oncekey") }}
 {{- if and $installedPolicy .Values.tlog.name (not .Values.tlog.policy) }}

@@ -14,8 +14,7 @@ spec:
   # Nodes limit the rate of each client address, so they must see it.
   externalTrafficPolicy: Local
   {{- end }}
-  # Nodes without a quorum are not ready, but they still serve bundles without one-time prekeys.
-  publishNotReadyAddresses: true
+  publishNotReadyAddresses: {{ .Values.service.publishNotReadyAddresses }}
   selector: {{- include "oncekey.selector" (list . "node") | nindent 4 }}
   ports:
     - { name: public, port: 443, targetPort: public }

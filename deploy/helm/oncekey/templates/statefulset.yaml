@@ -58,7 +58,8 @@ spec:
             - name: ONCEKEY_NODE_ID
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
-            # Kubernetes copies this label from the machine when it schedules the pod.
+            # Kubernetes copies this label from the machine when it schedules the pod. Before
+            # version 1.35 it does not, and the variable is empty.
             - name: ONCEKEY_NODE_ZONE
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }

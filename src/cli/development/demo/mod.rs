@@ -12,10 +12,10 @@ mod screen;
 
 use std::{collections::BTreeSet, time::Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
-use oncekey_cli::{logging, runtime::interruptible};
+use oncekey_cli::logging;
 use oncekey_local::{Cluster, Engine, continents};
 use oncekey_server::config::LogFormat;
 use tokio::try_join;
@@ -54,10 +54,10 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     logging::start("error", LogFormat::Text)?;
-    Screen::show(async |screen| interruptible(play(arguments, screen)).await).await
+    Screen::show(async |screen| run_on(screen, arguments).await).await
 }
 
-async fn play(arguments: &Arguments, screen: &Screen) -> Result<()> {
+async fn run_on(screen: &Screen, arguments: &Arguments) -> Result<()> {
     let mut cluster = continents::builder()?
         .shards(1)
         .program(std::env::current_exe()?)
@@ -68,18 +68,31 @@ async fn play(arguments: &Arguments, screen: &Screen) -> Result<()> {
         .set("http.caller_units_per_s", 0)
         .prepare()?;
 
-    screen.say("Oncekey hands out each one-time prekey at most once. Here are three real nodes,");
-    screen.say(format!("with simulated round trips: {}.", cluster.network()?.regions()));
-    screen.status("starting the nodes");
-    cluster.start_all().await?;
-
-    write_to_bob(&mut cluster, screen).await?;
-    load::run(&cluster, screen).await?;
+    // After an error, the cluster's folder stays because its logs explain the error. After Ctrl-C,
+    // there is nothing to explain.
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => {
+            cluster.discard();
+            bail!("interrupted");
+        }
+        played = play(&mut cluster, screen) => played?,
+    }
 
     screen.status("stopping the nodes");
     cluster.finish().await?;
     screen.say(NEXT_STEPS);
     Ok(())
+}
+
+async fn play(cluster: &mut Cluster, screen: &Screen) -> Result<()> {
+    screen.say("Oncekey hands out each one-time prekey at most once. Here are three real nodes,");
+    screen.say(format!("with simulated round trips: {}.", cluster.network()?.regions()));
+    screen.status("starting the nodes");
+    cluster.start_all().await?;
+
+    write_to_bob(cluster, screen).await?;
+    load::run(cluster, screen).await
 }
 
 /// Steps 1 to 4: three users each get a prekey of Bob's, and he reads their messages.

@@ -100,7 +100,7 @@ pub(super) fn key_package_bytes(
     let limit =
         u32::try_from(POOL_MAX_BYTES as u64 / entry.largest_key_package.max(1)).unwrap_or(u32::MAX);
     if given > limit.saturating_sub(count) {
-        return Err(Refusal::PoolFull { count, given, limit });
+        return Err(Refusal::PoolFull { kind: upload.kind, count, given, limit });
     }
 
     // The largest possible response must stay within its limit, too. It has one KeyPackage from

@@ -32,11 +32,16 @@ const EXPIRES_SOON_S: u64 = 10 * 60;
 
 impl<S: StateRead> Machine<'_, S> {
     /// Refuses when a pool of `count` keys has no room for `keys`.
-    pub(super) fn check_room(&self, count: u32, keys: &[OneTimePreKey]) -> Result<(), Refusal> {
+    pub(super) fn check_room(
+        &self,
+        kind: PreKeyKind,
+        count: u32,
+        keys: &[OneTimePreKey],
+    ) -> Result<(), Refusal> {
         let given = u32::try_from(keys.len()).unwrap_or(u32::MAX);
         let limit = self.bounds.pool;
         if count.saturating_add(given) > limit {
-            return Err(Refusal::PoolFull { count, given, limit });
+            return Err(Refusal::PoolFull { kind, count, given, limit });
         }
         Ok(())
     }

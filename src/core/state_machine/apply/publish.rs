@@ -356,7 +356,7 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         let staying = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
-        self.check_room(staying, &change.appended)?;
+        self.check_room(kind, staying, &change.appended)?;
         check::key_package_bytes(account, &mut draft.entry, upload, staying, &change.appended)?;
 
         // A waiting key that is sent again takes the later time. An earlier replacement could

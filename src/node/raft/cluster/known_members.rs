@@ -9,11 +9,8 @@
 //! they never remove one:
 //!
 //! - The Raft configurations of this node's shards.
-//! - The member list of a peer that we already know as a member, if that peer has a newer revision
-//!   of the membership.
-//!
-//! Hence a node accepts members that were added in its absence only once it reaches a member that
-//! it already knows.
+//! - The member list of a peer that has a newer revision of the membership. We must already know
+//!   that peer as a member, or a second node must confirm its list (`membership/join.rs`).
 //!
 //! No node becomes a member by its own claim. A joining node uses the members in the reply to its
 //! request, until its own replica shows that it is admitted. A removed node is not a member,

@@ -95,7 +95,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 10, oldest: 10 }
+        Self { newest: 11, oldest: 11 }
     }
 }
 

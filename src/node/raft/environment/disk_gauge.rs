@@ -4,7 +4,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -18,6 +18,8 @@ pub(crate) struct DiskGauge {
     pub(crate) wal: Wal,
     /// The size of the state at the last call of [`space`](Self::space).
     pub(crate) state_bytes: Arc<AtomicU64>,
+    /// Whether the disk was [exhausted](DiskSpace::is_exhausted) at the last measurement.
+    pub(crate) is_exhausted: Arc<AtomicBool>,
 }
 
 impl DiskGauge {
@@ -34,6 +36,12 @@ impl DiskGauge {
         self.measure(self.state_bytes.load(Ordering::Relaxed)).is_in_reserve()
     }
 
+    /// Whether the disk was [exhausted](DiskSpace::is_exhausted) when the last ping was answered.
+    /// Every append asks, so it takes no system call.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Ordering::Relaxed)
+    }
+
     fn measure(&self, state: u64) -> DiskSpace {
         let measured = match &self.simulated {
             Some(disks) => {
@@ -41,6 +49,8 @@ impl DiskGauge {
             }
             None => DiskSpace::of(&self.folder, state).ok(),
         };
-        DiskSpace { state, ..measured.unwrap_or_default() }
+        let space = DiskSpace { state, ..measured.unwrap_or_default() };
+        self.is_exhausted.store(space.is_exhausted(), Ordering::Relaxed);
+        space
     }
 }

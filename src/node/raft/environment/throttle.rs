@@ -22,7 +22,8 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    pub(crate) fn every(pause: Duration) -> Self {
+    /// A throttle that is due at most once in each `pause`.
+    pub fn every(pause: Duration) -> Self {
         Self { pause, last: Mutex::default() }
     }
 

@@ -21,7 +21,10 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     cluster::identity::LogProgress,
     group::round_trip::RoundTrip,
-    transport::routes::{Neighbours, RelayRoute},
+    transport::{
+        routes::{Neighbours, RelayRoute},
+        wire::Padding,
+    },
 };
 
 /// The most that [`Liveness::round_trip`] returns, so that one slow node cannot make clients wait
@@ -32,7 +35,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 const LOST_AFTER_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Ping;
+pub(crate) struct Ping(pub(crate) Padding);
 
 /// The groups that a node leads, each with its read point if it has one.
 pub(crate) type Leads = BTreeMap<ShardId, Option<ReadPoint>>;
@@ -68,9 +71,10 @@ pub(crate) struct Pong {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// The node is starting, is catching up, or has a [local alarm](crate::GroupAlarm::is_local).
+    /// The node is starting, is catching up, reaches no other node, or has a
+    /// [local alarm](crate::GroupAlarm::is_local).
     Follower,
-    /// Its disk hangs, so its replicas are as good as gone.
+    /// Its disk hangs or is too full for more entries, so its replicas are as good as gone.
     Stalled,
 }
 
@@ -288,7 +292,7 @@ impl Liveness {
         last.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Like [`Self::silent_for`], but replies of a node whose disk hangs do not count.
+    /// Like [`Self::silent_for`], but replies of a [stalled](Fitness::Stalled) node do not count.
     pub(crate) fn unavailable_for(&self, node: NodeId) -> Duration {
         let last = self.peers.lock().get(&node).and_then(|peer| peer.last_available.or(peer.since));
         last.map_or(Duration::ZERO, |at| at.elapsed())
@@ -331,12 +335,20 @@ impl Liveness {
         direct.map(|(node, path)| (node, path.round_trip)).collect()
     }
 
-    /// The live nodes whose disks have no room for new keys.
-    pub(crate) fn nodes_in_reserve(&self) -> Vec<NodeId> {
+    /// Whether there are other nodes, and none of them is alive.
+    pub(crate) fn reaches_nobody(&self) -> bool {
         let peers = self.peers.lock();
-        let full =
-            peers.iter().filter(|(_, peer)| peer.is_in_reserve && self.counts_as_alive(peer));
-        full.map(|(node, _)| *node).collect()
+        !peers.is_empty() && !peers.values().any(|peer| self.counts_as_alive(peer))
+    }
+
+    /// Whether `node` is alive, and its disk has no room for new keys.
+    pub(crate) fn is_in_reserve(&self, node: NodeId) -> bool {
+        self.if_alive(node, |peer| peer.is_in_reserve) == Some(true)
+    }
+
+    /// Whether `node` is alive and fit to lead, and its disk has room for new keys.
+    pub(crate) fn can_store(&self, node: NodeId) -> bool {
+        self.if_alive(node, |peer| !peer.is_in_reserve && !peer.cannot_lead) == Some(true)
     }
 
     pub(super) fn note_disk(&self, node: NodeId, is_in_reserve: bool) {

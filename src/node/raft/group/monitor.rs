@@ -16,7 +16,7 @@
 //!   suddenly slows down.
 //! - A node whose own disk hangs does not find shards or nodes that are added meanwhile.
 //! - A node accepts members that were added in its absence only once it reaches a member that it
-//!   already knows.
+//!   already knows, or two members through `cluster.join`.
 //! - A *dispute*, in which the replicas' checksums differ and no majority settles which is right,
 //!   waits for the operator. That can happen even with two intact replicas against one: if one of
 //!   the two was just copied from the other, their agreement proves nothing.

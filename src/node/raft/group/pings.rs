@@ -3,18 +3,16 @@
 //! Pings are pipelined: a ping does not wait for the reply to the previous one. So replies arrive
 //! at the same rate from any distance, and a node counts as lost when they stop, not when one of
 //! them is slow. The time for connecting does not count as silence.
+//!
+//! One ping each second has [`Padding`]. If it is lost, TCP holds back all later pings.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::{
-    StreamExt as _,
-    future::{Either, select},
-    stream::FuturesOrdered,
-};
+use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use oncekey_types::NodeId;
 use tokio::{
     task::{AbortHandle, JoinSet},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -25,16 +23,19 @@ use crate::{
     transport::{
         link::{CallError, Link},
         pool::{PeerPool, REDIAL},
+        wire::Padding,
     },
 };
 
 /// Maximum number of pings to one node that wait for their replies.
 const PINGS_MAX: usize = 64;
+/// Time between two pings that are padded. Padding all of them would cost twenty times the traffic.
+const PAD_EVERY: Duration = Duration::from_secs(1);
 /// Extra time for the first reply on a link, because the round trip is not known yet.
 const FIRST_REPLY_TIME: Duration = Duration::from_secs(2);
 /// Pause between attempts to replace a link through other nodes with a direct one.
 const TRY_DIRECT_EVERY: Duration = Duration::from_secs(5);
-/// A direct link may connect and then fail, as on a path that drops only large packets. Each time a
+/// A direct link may connect and then fail, as on a path that loses many packets. Each time a
 /// new direct link lasts less than this, [`TRY_DIRECT_EVERY`] is doubled, up to this same limit.
 const TRY_DIRECT_EVERY_MAX: Duration = Duration::from_secs(80);
 
@@ -111,15 +112,16 @@ impl Pinger {
     /// Pings on a `link` through other nodes until it closes or a direct link replaces it. Tries to
     /// connect directly after each `pause`.
     async fn ping_relayed(&self, link: &Link, pause: Duration) {
-        let mut pinging = pin!(self.ping(link));
-        while timeout(pause, &mut pinging).await.is_err() {
-            let attempt = pin!(self.pool.try_direct(self.node));
-            // The other node closes the relayed link as soon as the handshake of the direct one
-            // reaches it. So the pings may end before the attempt has completed here, and we must
-            // not cancel the attempt then.
-            if let Either::Left(((), attempt)) = select(&mut pinging, attempt).await {
-                return attempt.await;
+        let try_direct = async {
+            loop {
+                sleep(pause).await;
+                self.pool.try_direct(self.node).await;
             }
+        };
+        tokio::select! {
+            biased;
+            () = self.ping(link) => {}
+            () = try_direct => {}
         }
     }
 
@@ -132,6 +134,7 @@ impl Pinger {
         // Ticks are counted instead of time, so that a pause of this process does not look like
         // silence.
         let mut silence = Duration::ZERO;
+        let mut padded_at = Instant::now();
 
         loop {
             tokio::select! {
@@ -162,7 +165,12 @@ impl Pinger {
                     silence += ticks.period();
                     if pings.len() < PINGS_MAX {
                         let sent = Instant::now();
-                        pings.push_back(async move { (sent, link.call(Ping, Duration::MAX).await) });
+                        let mut ping = Ping(Padding::default());
+                        if sent >= padded_at + PAD_EVERY {
+                            ping = Ping(Padding::full_packet());
+                            padded_at = sent;
+                        }
+                        pings.push_back(async move { (sent, link.call(ping, Duration::MAX).await) });
                     }
                 }
             }

@@ -118,11 +118,32 @@ impl Groups {
         others.filter(|node| self.liveness.unavailable_for(*node) >= lost_after).collect()
     }
 
-    /// Judges whether this node is fit to lead. It is fit if it has no local alarm and none of its
-    /// replicas lags. Lag in one group matters to all, because catching up can saturate the node's
-    /// link or disk, and requests for the groups that it leads would wait behind that traffic.
+    /// Whether this node's replica of `shard` should take no more entries, because its disk is
+    /// about to overflow and the other voters can do without it.
+    pub(crate) fn is_out_of_space(&self, shard: ShardId) -> bool {
+        if !self.disk.is_exhausted() {
+            return false;
+        }
+
+        let state = self.membership.state();
+        state.shards.get(&shard).is_some_and(|placement| {
+            let voters = &placement.current.voters;
+            let able = voters.iter().filter(|voter| self.liveness.can_store(**voter));
+            placement.includes(self.me) && 2 * able.count() > voters.len()
+        })
+    }
+
+    /// Judges whether this node is fit to lead. It is fit if it reaches another node, has no local
+    /// alarm, and none of its replicas lags. Lag in one group matters to all, because catching up
+    /// can saturate the node's link or disk, and requests for the groups that it leads would wait
+    /// behind that traffic.
     pub(crate) fn fitness(&self) -> Fitness {
-        let mut fitness = Fitness::Leader;
+        if self.shards.iter().any(|shard| self.is_out_of_space(shard.id())) {
+            return Fitness::Stalled;
+        }
+
+        let mut fitness =
+            if self.liveness.reaches_nobody() { Fitness::Follower } else { Fitness::Leader };
         for alarm in self.all().filter_map(|group| group.alarm()) {
             if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
                 return Fitness::Stalled;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// How far a node can be relied on. The variants are ordered from best to worst. A node is
-/// unavailable while it does not answer or its disk hangs.
+/// unavailable while it does not answer, or while its disk hangs or is too full for more entries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Health {
     #[default]

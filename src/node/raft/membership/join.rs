@@ -248,25 +248,51 @@ impl Joining {
         replies
     }
 
-    /// Asks the other members which nodes have been added. The addresses in `cluster.join` are not
-    /// used for this: a node there may have a valid certificate without being a member.
+    /// Asks the other members which nodes have been added. If most of them do not answer, they may
+    /// have been replaced without this node's knowledge, so it also asks at `cluster.join`.
     async fn ask_for_members(&self, isolated_log: &Throttle) {
-        let ask = async |node| (node, self.pool.call(node, ListPeers, CALL_TIMEOUT).await);
-        let replies = join_all(self.pool.others().into_keys().map(ask)).await;
-
-        let is_isolated = !replies.is_empty() && replies.iter().all(|(_, reply)| reply.is_err());
-        if is_isolated && isolated_log.is_due() {
-            tracing::warn!(
-                known = ?Vec::from_iter(replies.iter().map(|(node, _)| node.0)),
-                "unknown nodes claim to be members, but no known member answers to confirm that: start one. \
-                 If they were all removed while this node was down, replace this node"
-            );
-        }
-
-        for (_, reply) in replies {
-            let Ok(peers) = reply else { continue };
+        let known: Vec<_> = self.pool.others().into_keys().collect();
+        let ask = |node: &NodeId| self.pool.call(*node, ListPeers, CALL_TIMEOUT);
+        let replies: Vec<_> = join_all(known.iter().map(ask)).await.into_iter().flatten().collect();
+        for peers in &replies {
             self.pool.known_members.add_from_peer(&peers.members);
         }
+
+        let reaches_majority = 2 * (replies.len() + 1) > known.len() + 1;
+        if reaches_majority {
+            return;
+        }
+        if let Some(list) = self.confirmed_list(&self.ask_all().await) {
+            self.pool.known_members.add_from_peer(list);
+        } else if isolated_log.is_due() {
+            tracing::warn!(
+                known = ?Vec::from_iter(known.iter().map(|node| node.0)),
+                "unknown nodes claim to be members, but most known members do not answer to confirm \
+                 that: start them, or name the current members in cluster.join"
+            );
+        }
+    }
+
+    /// The newest list of members in the `replies` that this node can trust.
+    ///
+    /// A valid certificate does not make a node a member, and whoever has one could otherwise list
+    /// itself and read this node's replicas. So a list counts only if it comes from a node that we
+    /// have known as a member, or if two nodes with different certificates send it.
+    fn confirmed_list<'a>(&self, replies: &'a Replies) -> Option<&'a MemberList> {
+        let is_removed = |node| self.pool.known_members.lookup(node) == MemberLookup::Removed;
+        let lists = replies.by.iter().filter_map(|(node, reply)| match reply {
+            JoinReply::Members { not_a_member: None, members } => Some((*node, members)),
+            JoinReply::Members { .. } | JoinReply::Refused { .. } => None,
+        });
+        let lists: Vec<_> = lists.filter(|(node, _)| !is_removed(*node)).collect();
+
+        let is_confirmed = |(node, list): &&(NodeId, &MemberList)| {
+            let agrees = |(other, theirs): &(NodeId, &MemberList)| {
+                other.place() != node.place() && theirs.members.keys().eq(list.members.keys())
+            };
+            self.pool.identity.incarnation_of(*node).is_some() || lists.iter().any(agrees)
+        };
+        lists.iter().filter(is_confirmed).map(|(_, list)| *list).max_by_key(|list| list.revision)
     }
 }
 

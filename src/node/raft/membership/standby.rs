@@ -1,8 +1,8 @@
 //! Transfers leadership away from this node while it is on *standby*, which means that it should
 //! lead a group only if no other node can.
 //!
-//! A node is on standby while its clock is wrong, while it has a local alarm or is behind in any
-//! group, and while an operator has paused it.
+//! A node is on standby while it is not [fit](Groups::fitness) to lead, while its clock is wrong,
+//! and while an operator has paused it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -66,9 +66,13 @@ impl NodeConfig {
     ///
     /// # Errors
     ///
-    /// [`StartError::Identity`] or [`StartError::Excluded`] if the node would refuse to start on
-    /// this directory. The message tells the operator why, and what to do.
+    /// Fails if the node would refuse to start on this directory. The message tells the operator
+    /// why, and what to do.
     pub fn has_data(&self) -> Result<bool, StartError> {
+        if self.data_dir.exists() {
+            oncekey_storage::disk::DiskSpace::check_measurable(&self.data_dir)
+                .map_err(|error| StartError::Config(error.to_string()))?;
+        }
         Ok(identity::has_data(&self.data_dir, &self.cluster, self.node, self.supported_version)?)
     }
 }

@@ -69,6 +69,9 @@ fn open(
     let dir = &config.data_dir;
     let Folders { own, log } = Folders::open(dir, &config.environment.disks)
         .map_err(|error| StartError::Identity(chain(&error)))?;
+    if matches!(config.environment.disks, Disks::Folder) {
+        DiskSpace::check_measurable(dir).map_err(|error| StartError::Config(error.to_string()))?;
+    }
     identity::check_not_missing(dir, &*own, &*log)?;
     let identity = Identity::open(dir, own, &config.cluster, config.node)?;
     identity.check_program(config.supported_version).map_err(StartError::Identity)?;
@@ -106,6 +109,7 @@ fn open(
         engine: engine.clone(),
         wal: wal.clone(),
         state_bytes: Arc::default(),
+        is_exhausted: Arc::default(),
     };
     let integrity = Arc::new(IntegrityRegistry::new(faults.clone()));
     Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, gauge, integrity })

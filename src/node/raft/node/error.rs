@@ -63,7 +63,7 @@ pub enum SubmitError {
     /// The shard's queue is full. The command was not proposed.
     #[error("too many commands are waiting for shard {0}")]
     Overloaded(ShardId),
-    /// The command adds keys, and the named node, which has a replica of the shard, has an almost
+    /// The command adds keys, and the named voter, which the shard's quorum needs, has an almost
     /// full disk. The command was not proposed.
     #[error("new keys are refused until there is more space on the disk of node {0}")]
     DiskFull(NodeId),

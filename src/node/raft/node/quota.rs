@@ -4,36 +4,49 @@
 //! says whether the sender is down to that reserve. So the node that receives an upload can refuse
 //! it before it is forwarded or proposed. Unlike etcd's alarm, this condition is neither stored nor
 //! replicated, and the refusals end as soon as there is space again.
+//!
+//! One full disk must be no worse than a dead node. So an upload is refused only if the shard's
+//! quorum depends on a full voter. Otherwise that voter goes on using its reserve. When half of the
+//! reserve is gone, the voter takes no more entries ([`Groups::is_out_of_space`]). It catches up
+//! when it has space again, or its replicas are rebuilt elsewhere like those of a dead node.
 
 use std::{sync::Arc, time::Duration};
 
 use oncekey_state_machine::command::Command;
-use oncekey_types::ShardId;
+use oncekey_types::{NodeId, ShardId};
 use tokio::time::sleep_until;
 
-use crate::{membership::groups::Groups, node::error::SubmitError};
+use crate::{group::liveness::Fitness, membership::groups::Groups, node::error::SubmitError};
 
 const RECLAIM_EVERY: Duration = Duration::from_millis(500);
 /// A rough upper bound for the memtables of all shards together.
 const UNFLUSHED_MAX_BYTES: u64 = 64 << 20;
 
-/// Refuses a `command` that adds keys while a live replica of `shard` has no room for them.
+/// Refuses a `command` that adds keys while `shard` needs a voter that has no room for them.
 pub(super) fn check(groups: &Groups, shard: ShardId, command: &Command) -> Result<(), SubmitError> {
     if !command.adds_keys() {
         return Ok(());
     }
 
-    let mut full = groups.liveness.nodes_in_reserve();
-    if groups.disk.is_in_reserve() {
-        full.push(groups.me);
-    }
-
     let cluster = groups.membership.state();
     let Some(placement) = cluster.shards.get(&shard) else { return Ok(()) };
-    match full.into_iter().find(|node| placement.includes(*node)) {
-        Some(node) => Err(SubmitError::DiskFull(node)),
-        None => Ok(()),
+    let voters = &placement.current.voters;
+
+    let is_own_disk_full = groups.disk.is_in_reserve();
+    let is_full = |voter: &&NodeId| match **voter {
+        voter if voter == groups.me => is_own_disk_full,
+        voter => groups.liveness.is_in_reserve(voter),
+    };
+    let Some(full) = voters.iter().find(is_full) else { return Ok(()) };
+
+    let can_store = |voter: &&NodeId| match **voter {
+        voter if voter == groups.me => !is_own_disk_full && groups.fitness() == Fitness::Leader,
+        voter => groups.liveness.can_store(voter),
+    };
+    if 2 * voters.iter().filter(can_store).count() > voters.len() {
+        return Ok(());
     }
+    Err(SubmitError::DiskFull(*full))
 }
 
 /// Flushes all groups frequently while disk space is short, for two reasons. Uploaded keys take no

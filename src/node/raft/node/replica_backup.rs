@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use oncekey_state_machine::{query, snapshot::Writer};
 use oncekey_storage::state::ShardView;
-use oncekey_types::{HashRange, LogIndex, NodeId, ShardId};
+use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, limits::BACKUP_PAUSE_MAX};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval, timeout};
@@ -29,8 +29,6 @@ use crate::{
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of backups that a node holds open for others.
 const OPEN_MAX: usize = 64;
-/// Idle time after which an open backup is dropped.
-const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Opens a backup for [`PullBackup`], from a state that has the entry at `index`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -185,10 +183,10 @@ impl BackupTransfers {
     /// Closes backups that nobody reads any more, because their views keep the engine from freeing
     /// space. Runs until the node stops.
     pub(crate) async fn drop_idle(self) {
-        let mut ticks = interval(IDLE_MAX / 4);
+        let mut ticks = interval(BACKUP_PAUSE_MAX / 10);
         loop {
             ticks.tick().await;
-            self.open.lock().retain(|_, transfer| transfer.used.elapsed() < IDLE_MAX);
+            self.open.lock().retain(|_, transfer| transfer.used.elapsed() < BACKUP_PAUSE_MAX);
         }
     }
 }

@@ -268,7 +268,12 @@ impl Started {
         self: Arc<Self>,
         Append { group, rpc }: Append,
     ) -> Result<AppendResponse, String> {
-        self.group(group)?.append(rpc).await
+        match self.group(group)?.append(rpc).await? {
+            AppendResponse::Success if self.groups.is_out_of_space(group) => {
+                Ok(AppendResponse::Backlogged)
+            }
+            response => Ok(response),
+        }
     }
 
     async fn open_backup(

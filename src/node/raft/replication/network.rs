@@ -50,8 +50,10 @@ const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Timeout of an append. A full pipeline can take minutes to cross a slow link, and a retry would
 /// only add to the traffic. If the connection breaks or falls silent, the wait ends much sooner.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(300);
-/// Pause before a [backlogged](AppendResponse::Backlogged) follower is asked again.
-const BACKLOG_PAUSE: Duration = Duration::from_millis(50);
+/// Pause before a [backlogged](AppendResponse::Backlogged) follower is asked again. It grows while
+/// the backlog lasts, because a disk may stay full for days.
+const BACKLOG_PAUSE_MIN: Duration = Duration::from_millis(50);
+const BACKLOG_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of a heartbeat. While openraft waits for the reply, it sends that follower no further
 /// heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,8 +82,9 @@ pub(crate) enum AppendResponse {
     Conflict { hint: Option<Vec<LogId>> },
     /// The follower knows a later leader or candidate.
     HigherVote(Vote),
-    /// Like `Success`, but the follower has much to apply, so the leader must wait before it sends
-    /// more. Otherwise a follower that catches up would hold all that it missed in memory.
+    /// Like `Success`, but the leader must wait before it sends more. Either the follower's disk is
+    /// full, or the follower has much to apply and would otherwise hold all that it missed in
+    /// memory.
     Backlogged,
 }
 
@@ -303,6 +306,7 @@ impl GroupClient {
     ) -> Result<AppendResponse, CallError> {
         let prev_log_id = append.rpc.last_log_id();
         let poll = AppendEntriesRequest { prev_log_id, entries: Vec::new(), ..append.rpc };
+        let began = Instant::now();
         loop {
             let response = link.call(append, APPEND_TIMEOUT).await;
             match &response {
@@ -313,7 +317,8 @@ impl GroupClient {
                 return response;
             }
 
-            tokio::time::sleep(BACKLOG_PAUSE).await;
+            tokio::time::sleep((began.elapsed() / 8).clamp(BACKLOG_PAUSE_MIN, BACKLOG_PAUSE_MAX))
+                .await;
             append = Append { group: self.group, rpc: poll.clone() };
         }
     }

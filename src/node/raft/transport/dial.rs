@@ -3,7 +3,8 @@
 //!
 //! A [`Link`] to a member consists of three connections, one for each traffic [`Class`]. Each
 //! connection is first secured, and then begins with a *greeting* ([`Hello`]), in which this node
-//! says who it is and what it wants.
+//! says who it is and what it wants. The greeting and its reply have [`Padding`], so a connection
+//! opens only if large packets pass in both directions.
 
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use crate::{
         link::{CallError, Halves, Link, split, unsplit},
         pool::{Attempts, Peer, PeerPool, REDIAL},
         routes::{self, RelayRoute},
-        wire::{self, Class, Hello, HelloReply, Purpose, Request},
+        wire::{self, Class, Hello, HelloReply, Padding, Purpose, Request},
     },
 };
 
@@ -32,6 +33,9 @@ use crate::{
 /// node, and an attempt that is stuck in a network partition would then delay the next one after
 /// the partition has healed.
 const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Follows the error of a padded greeting that gets no reply.
+const LARGE_PACKETS_HINT: &str = "although it accepts connections; if its process runs, large packets are lost, so check the MTU";
 
 /// A new connection with the reply to the greeting.
 struct Dialled {
@@ -92,11 +96,8 @@ impl PeerPool {
     /// again.
     pub(crate) async fn try_direct(&self, node: NodeId) {
         let peer = self.peer(node);
-        // The other node closes the old link when it gets the new one. Holding the lock keeps other
-        // tasks from dialling when they see the old link close.
-        let mut attempts = peer.attempts.lock().await;
         if let Ok(opened) = self.open_member(node, RelayRoute::new()).await {
-            peer.keep(opened, &mut attempts);
+            peer.keep(opened, &mut *peer.attempts.lock().await);
         }
     }
 
@@ -261,7 +262,9 @@ impl PeerPool {
             stream = unsplit(welcomed.halves);
         }
 
-        let purpose = Purpose::Serve { by: target, class };
+        let is_relayed = !route.is_empty();
+        let padding = Padding::full_packet();
+        let purpose = Purpose::Serve { by: target, class, is_relayed, padding };
         let greeted = self.greet(stream, address, purpose, limit).await?;
         self.check_welcome(target, address, greeted).await
     }
@@ -285,7 +288,7 @@ impl PeerPool {
         };
 
         match dialled.reply {
-            HelloReply::Welcome { protocol, node: found, incarnation, progress } => {
+            HelloReply::Welcome { protocol, node: found, incarnation, progress, .. } => {
                 tracing::debug!(node = node.0, protocol, "handshake with peer completed");
                 check(found, incarnation, progress).await?;
                 self.refusals.withdraw(node);
@@ -354,6 +357,7 @@ impl PeerPool {
             check_node_id(address, *by, authenticated)?;
         }
 
+        let is_padded = matches!(purpose, Purpose::Serve { .. });
         let (mut reader, mut writer) = split(stream);
         let hello = Hello {
             protocols: self.protocols,
@@ -367,7 +371,9 @@ impl PeerPool {
         let frame = wire::encode(&hello).map_err(|error| error.to_string())?;
         within(limit, address, writer.send(frame)).await?.map_err(|error| error.to_string())?;
 
-        let frame = within(limit, address, reader.next()).await?;
+        let frame = within(limit, address, reader.next()).await.map_err(|reason| {
+            if is_padded { format!("{reason}, {LARGE_PACKETS_HINT}") } else { reason }
+        })?;
         let frame = frame.ok_or_else(|| format!("{address} closed the connection"))?;
         let frame = frame.map_err(|error| error.to_string())?;
         let reply = wire::decode(&frame).map_err(|error| error.to_string())?;

@@ -27,7 +27,7 @@ use crate::{
         link::{FrameReader, split},
         pool::PeerPool,
         service::{RawRequest, Service, UnverifiedNode},
-        wire::{self, Class, Hello, HelloReply, Purpose},
+        wire::{self, Class, Hello, HelloReply, Padding, Purpose},
         write_queue::FrameWriter,
     },
 };
@@ -58,6 +58,8 @@ pub(super) struct ServedMember {
     pub(super) class: Class,
     /// The node that its requests are for: this one, unless they are relayed.
     pub(super) target: NodeId,
+    /// Whether it reaches this node through a relay.
+    pub(super) is_relayed: bool,
     incarnation: Incarnation,
     proof: Proof,
 }
@@ -88,7 +90,7 @@ impl PeerPool {
             CheckedHello::Valid { hello, protocol } => match hello.purpose {
                 // `by` is the node that should handle this greeting, and `target` is the
                 // connection's final destination. Without a relay, they are the same.
-                Purpose::Serve { by: target @ by, class }
+                Purpose::Serve { by: target @ by, class, .. }
                 | Purpose::Relay { by, target, class, .. } => {
                     let mut reply = self.admit(&hello, by, protocol).await;
                     if matches!(reply, HelloReply::Welcome { .. })
@@ -101,13 +103,20 @@ impl PeerPool {
                     }
 
                     if matches!(reply, HelloReply::Welcome { .. }) {
-                        let Hello { node, progress, incarnation, member, .. } = hello;
+                        let Hello { node, progress, incarnation, member, purpose, .. } = hello;
+                        let is_relayed = matches!(purpose, Purpose::Serve { is_relayed: true, .. });
                         self.known_members.update_address(node, &member);
                         let identity = Arc::clone(&self.identity);
                         let positions = PeerPositions { identity, peer: node, greeted: progress };
                         let positions = Arc::new(positions);
-                        served =
-                            Some(ServedMember { positions, class, target, incarnation, proof });
+                        served = Some(ServedMember {
+                            positions,
+                            class,
+                            target,
+                            is_relayed,
+                            incarnation,
+                            proof,
+                        });
                     }
                     reply
                 }
@@ -241,7 +250,10 @@ impl PeerPool {
         }
 
         let error = match self.check_peer(node, theirs, reported).await {
-            Ok(()) => return HelloReply::Welcome { protocol, node: me, incarnation, progress },
+            Ok(()) => {
+                let padding = Padding::full_packet();
+                return HelloReply::Welcome { protocol, node: me, incarnation, progress, padding };
+            }
             Err(error) => error,
         };
         match error {

@@ -8,9 +8,9 @@
 //! The requests of one connection start in the order in which they arrived, so that the appends of
 //! a shard reach openraft in order.
 //!
-//! A member has one connection of each [`Class`], with bounded memory for pending requests and for
-//! replies that it has not read yet. It may have one more connection of each class for each node to
-//! which this node relays its traffic.
+//! A member has one direct and one relayed connection of each [`Class`], with bounded memory for
+//! pending requests and for replies that it has not read yet. It may have one more connection of
+//! each class for each node to which this node relays its traffic.
 
 use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -75,17 +75,29 @@ pub(crate) async fn run(
     }
 }
 
-/// The connections that are being served. The key is the member that has connected, the node that
-/// it wants to reach (another node if we are its relay), and the traffic class. Dropping the value
-/// closes the connection.
+/// The connections that are being served. Dropping the value closes a connection.
 #[derive(Default)]
-struct Served(Mutex<BTreeMap<(NodeId, NodeId, Class), oneshot::Sender<()>>>);
+struct Served(Mutex<BTreeMap<Slot, oneshot::Sender<()>>>);
+
+/// A place for one connection.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Slot {
+    member: NodeId,
+    /// The node that the member wants to reach, which is another node if we are its relay.
+    target: NodeId,
+    class: Class,
+    /// A member keeps trying to replace a relayed connection by a direct one. If only our reply to
+    /// such an attempt is lost, the connection that works must stay open.
+    is_relayed: bool,
+}
 
 impl Served {
     /// Notes a new connection of `peer` and closes the previous one.
     fn replace(&self, peer: &ServedMember) -> oneshot::Receiver<()> {
         let (keep, replaced) = oneshot::channel();
-        self.0.lock().insert((peer.positions.peer, peer.target, peer.class), keep);
+        let &ServedMember { target, class, is_relayed, .. } = peer;
+        let slot = Slot { member: peer.positions.peer, target, class, is_relayed };
+        self.0.lock().insert(slot, keep);
         replaced
     }
 }

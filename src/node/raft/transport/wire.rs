@@ -20,6 +20,23 @@ use crate::cluster::{
     member::{Incarnation, Member, Protocols},
 };
 
+/// The MTU of a network with jumbo frames, which is the largest that is common.
+const PACKET_MAX_BYTES: usize = 9216;
+
+/// Bytes without meaning, which make a message fill at least one packet of the largest size.
+///
+/// If the MTU of a path is smaller than its ends assume, as after a change to a VPN, only large
+/// packets are lost. Small messages would then make a node look healthy that no upload reaches. So
+/// greetings and some pings are padded, and such a path fails like one that is cut.
+#[derive(Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Padding(Bytes);
+
+impl Padding {
+    pub(crate) const fn full_packet() -> Self {
+        Self(Bytes::from_static(&[0; PACKET_MAX_BYTES]))
+    }
+}
+
 /// A request from one node to another.
 pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
     /// Identifies the request in its frame. Never reuse a number.
@@ -61,7 +78,7 @@ pub(crate) struct Hello {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// A member wants to send requests to the node `by`.
-    Serve { by: NodeId, class: Class },
+    Serve { by: NodeId, class: Class, is_relayed: bool, padding: Padding },
     /// A node sends one request that needs no membership.
     Ask { kind: u8, request: Bytes },
     /// A member wants the node `by` to pass the bytes of this connection on to the member `to`, on
@@ -78,6 +95,7 @@ pub(crate) enum HelloReply {
         node: NodeId,
         incarnation: Incarnation,
         progress: LogProgress,
+        padding: Padding,
     },
     /// The member is not served yet, because its incarnation is unknown: the replying node learns
     /// it when it connects to the member's address itself.

@@ -424,19 +424,19 @@ fn of_report(view: &ClusterView, node: NodeId, report: &NodeReport) -> Vec<Alarm
     alarms
 }
 
-/// Pages if the disk of `node` is so full that new keys are refused. Raises a ticket if the disk
+/// Pages if the disk of `node` has no room for new keys. Raises a ticket if the disk
 /// would lack headroom even after garbage collection.
 fn of_disk(node: NodeId, disk: DiskSpace, live_bytes: u64) -> Option<Alarm> {
     let summary = format!("the disk of node {node} is nearly full");
     let detail = format!(
-        "{} MiB are free; keep {} MiB free, because new keys are refused below {} MiB",
+        "{} MiB are free; keep {} MiB free, because it has no room for new keys below {} MiB",
         disk.free >> 20,
         disk.headroom() >> 20,
         disk.reserve() >> 20
     );
 
     if disk.is_in_reserve() {
-        let summary = format!("{summary}, so its shards refuse new keys");
+        let summary = format!("{summary}, so a shard that needs it refuses new keys");
         return Some(AlarmKind::DiskNearlyFull.alarm(summary, detail));
     }
 

@@ -61,6 +61,7 @@ kinds! {
     ReplicaBehind = "replica_behind", Ticket;
     SettingsDiffer = "settings_differ", Ticket;
     ClockSkew = "clock_skew", Ticket;
+    ReloadFailed = "reload_failed", Ticket;
     CertificateExpiring = "certificate_expiring", Ticket;
     ScrubOverdue = "scrub_overdue", Ticket;
     SplitStuck = "split_stuck", Ticket;

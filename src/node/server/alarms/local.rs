@@ -95,6 +95,7 @@ impl Watch {
         alarms.extend(self.trends.check(app));
         alarms.extend(transparency_log(app));
         alarms.extend(witnesses_missing(app));
+        alarms.extend(reloads_failed(app));
         alarms.extend(certificates_expiring(app));
 
         if let Some(failure) = app.authenticator.keys_failure() {
@@ -225,6 +226,18 @@ fn witnesses_missing(app: &App) -> Option<Alarm> {
     Some(AlarmKind::WitnessMissing.alarm(summary, detail))
 }
 
+fn reloads_failed(app: &App) -> Vec<Alarm> {
+    let certificates = app.certificates.all.iter().filter_map(|certificate| {
+        Some((format!("{} certificate", certificate.label), certificate.reload_error()?))
+    });
+    let keys = app.backend_keys_error.lock().clone().map(|error| ("backend keys".into(), error));
+
+    let alarm = |(what, error): (String, String)| {
+        AlarmKind::ReloadFailed.alarm(format!("cannot reload its {what}"), error)
+    };
+    certificates.chain(keys).map(alarm).collect()
+}
+
 fn certificates_expiring(app: &App) -> Vec<Alarm> {
     let now = app.now().to_seconds();
     let mut alarms = Vec::new();
@@ -235,13 +248,10 @@ fn certificates_expiring(app: &App) -> Vec<Alarm> {
 
     // The command line warns an operator whose client certificate expires soon. But that operator
     // may be a backup job whose output nobody reads, so the node raises an alarm as well.
-    if let Some(operators) = app.certificates.operators()
-        && let Some((subject, expires)) = operators.next_expiry()
-        && expires.0.saturating_sub(now.0) < app.expiry_warning.as_secs()
-    {
+    if let Some((subject, expires)) = app.certificates.expiring_operator(now, app.expiry_warning) {
         let summary = "serves an operator who needs a new certificate";
-        let days = app.expiry_warning.as_secs() / DAY_S;
-        let detail = format!("the certificate {subject:?} expires within {days} days; renew it");
+        let when = when_expiring(expires.0.saturating_sub(now.0));
+        let detail = format!("the certificate {subject:?} {when}; renew and use it, or revoke it");
         let alarm = AlarmKind::CertificateExpiring.alarm(summary, detail);
         alarms.push(Alarm { severity: Severity::Ticket, ..alarm });
     }
@@ -255,14 +265,18 @@ fn certificate_expiring(label: &str, left_s: u64, warning: Duration) -> Option<A
         return None;
     }
 
-    let (severity, when) = match left_s.div_ceil(DAY_S) {
-        0 => (Severity::Page, "has expired".to_owned()),
-        1 => (Severity::Page, "expires within a day".to_owned()),
-        days => (Severity::Ticket, format!("expires within {days} days")),
-    };
-    let detail = format!("its {label} certificate {when}; renew it");
+    let severity = if left_s <= DAY_S { Severity::Page } else { Severity::Ticket };
+    let detail = format!("its {label} certificate {}; renew it", when_expiring(left_s));
     let alarm = AlarmKind::CertificateExpiring.alarm("needs a new certificate", detail);
     Some(Alarm { severity, ..alarm })
+}
+
+fn when_expiring(left_s: u64) -> String {
+    match left_s.div_ceil(DAY_S) {
+        0 => "has expired".to_owned(),
+        1 => "expires within a day".to_owned(),
+        days => format!("expires within {days} days"),
+    }
 }
 
 /// Tracks for how long requests have been failing. A series of failures ends when none has been

@@ -24,11 +24,11 @@ pub(crate) fn survival(view: &ClusterView) -> Option<Survival> {
     }
 
     // The group with the fewest spare voters decides. `None` sorts first, so it is the minimum if
-    // any group lacks a quorum or a leader.
+    // any group lacks a quorum.
     let Some(nodes) = view.groups.iter().map(|group| spare_voters(view, group)).min().flatten()
     else {
         return Some(survives_nothing(
-            "the cluster survives no further loss: it already lacks a quorum or a leader",
+            "the cluster survives no further loss: it already lacks a quorum",
         ));
     };
     if nodes == 0 {
@@ -67,10 +67,10 @@ fn survives_nothing(summary: &str) -> Survival {
     Survival { region: false, zone: false, nodes: 0, summary: summary.to_owned() }
 }
 
-/// Returns how many healthy voters `group` can lose, or `None` if it already lacks a quorum or a
-/// leader.
+/// Returns how many healthy voters `group` can lose, or `None` if it already lacks a quorum. An
+/// election changes nothing about that, and a group that stays without a leader has its own alarm.
 fn spare_voters(view: &ClusterView, group: &GroupView) -> Option<usize> {
-    view.healthy_voters(group).len().checked_sub(group.quorum()).filter(|_| group.has_leader)
+    view.healthy_voters(group).len().checked_sub(group.quorum())
 }
 
 /// Returns the regions or zones whose loss would leave some group without a quorum.

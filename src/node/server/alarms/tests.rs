@@ -238,7 +238,7 @@ fn a_group_has_too_few_replicas_if_a_voter_is_missing_unhealthy_or_behind() {
 fn a_node_that_does_not_know_never_says_that_all_is_well() {
     let cut_off = three_nodes().without(&[2, 3]);
     assert_eq!(cut_off.names(), "quorum_lost membership_without_quorum node_down node_down");
-    assert!(cut_off.survives().ends_with("it already lacks a quorum or a leader"));
+    assert!(cut_off.survives().ends_with("it already lacks a quorum"));
 
     let refused =
         ClusterView { not_a_member: Some(NotAMember::NoCluster(NodeId(1))), ..three_nodes() };
@@ -264,7 +264,7 @@ fn a_cause_is_listed_once_and_hides_what_follows_from_it() {
     assert_eq!(view.names(), "node_unhealthy");
     view.groups[0].has_leader = false;
     assert_eq!(view.names(), "shard_without_leader");
-    assert_eq!(survival(&view).unwrap().nodes, 0);
+    assert!(!view.survives().contains("lacks a quorum"), "{}", view.survives());
 }
 
 #[test]

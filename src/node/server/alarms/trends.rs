@@ -117,7 +117,9 @@ fn sample(app: &App) -> Sample {
         slow_requests.part += slow.part;
         slow_requests.whole += slow.whole;
     }
+    // A device that gets no event stream polls instead, and loses nothing.
     let refused = app.metrics.problems(|code| matches!(code.status(), 401 | 429));
+    let refused = refused.saturating_sub(app.streams.refused.total());
 
     Sample {
         slow_requests,

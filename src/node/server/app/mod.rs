@@ -4,6 +4,7 @@
 //! the open event [`streams`], the cache of [`tiles`], and the queues of [`workers`]. [`readiness`]
 //! decides from that state whether the node is ready.
 
+pub(crate) mod condition;
 pub(crate) mod json_body;
 pub(crate) mod readiness;
 pub(crate) mod streams;
@@ -11,6 +12,7 @@ pub(crate) mod tiles;
 mod workers;
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use oncekey_api::{Code, Problem, bundle::Route, cluster::Serving, problem::Extensions};
+use oncekey_api::{Code, Problem, bundle::Route, problem::Extensions};
 use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
 use oncekey_state_machine::{
     command::{Command, Policy},
@@ -34,6 +36,7 @@ use tokio::{
 
 use crate::{
     app::{
+        condition::NodeCondition,
         streams::Streams,
         tiles::Tiles,
         workers::{PacedWorkers, Workers},
@@ -44,6 +47,7 @@ use crate::{
     limits::{
         fair_limit::FairLimit,
         rate_limit::{Budgets, RateLimit},
+        uploads::Uploads,
     },
     telemetry::{counters::Metrics, trace::Tracing},
     tls::Certificates,
@@ -78,6 +82,10 @@ pub(crate) struct App {
     /// The age at which a device is asked to replace its signed prekey.
     pub(crate) signed_prekey_due: Duration,
     pub(crate) certificates: Certificates,
+    /// Why the last reload of the backend keys has failed, if it has.
+    pub(crate) backend_keys_error: Mutex<Option<String>>,
+    /// Chooses which requests of an import or a restore get a line in the audit log.
+    pub(crate) audit_samples: Mutex<BTreeMap<String, Throttle>>,
     /// How long before a certificate expires the node raises an alarm.
     pub(crate) expiry_warning: Duration,
     pub(crate) metrics: Metrics,
@@ -87,8 +95,10 @@ pub(crate) struct App {
     pub(crate) reports: Budgets<String>,
     /// Bytes of large replies that clients have not read yet.
     pub(crate) unread: Arc<FairLimit>,
-    /// Bytes of large request bodies that are still arriving.
+    /// Bytes of large request bodies that are arriving or wait for their turn, except those of
+    /// backends.
     pub(crate) large_bodies: Arc<FairLimit>,
+    pub(crate) uploads: Uploads,
     /// The permits for authenticated requests in progress; there are `http.concurrency_max` of
     /// them.
     pub(crate) request_permits: Arc<Semaphore>,
@@ -109,7 +119,7 @@ pub(crate) struct App {
     /// an upload.
     pub(crate) json: Workers,
     /// The last result of the health check of load balancers, and its time.
-    pub(crate) last_health: Mutex<Option<(Instant, Result<Serving, Problem>)>>,
+    last_health: Mutex<Option<(Instant, NodeCondition)>>,
     /// Whether `cluster.starts_from` is `backup`: no client may write before the restore has filled
     /// the cluster.
     awaits_restore: bool,
@@ -152,6 +162,8 @@ impl App {
             low_watermark: config.low_watermark,
             signed_prekey_due: config.signed_prekey_due,
             certificates,
+            backend_keys_error: Mutex::default(),
+            audit_samples: Mutex::default(),
             expiry_warning: config.tls.expiry_warning,
             metrics,
             tracing,
@@ -159,6 +171,7 @@ impl App {
             reports: Budgets::new(reports, limits::REPORTERS_MAX),
             unread: FairLimit::new(http.connections_max.saturating_mul(SMALL_REPLY_BYTES)),
             large_bodies: FairLimit::new(http.connections_max.saturating_mul(BODY_SHARE_BYTES)),
+            uploads: Uploads::new(http.concurrency_max),
             request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
             tlog_backlog: Mutex::default(),

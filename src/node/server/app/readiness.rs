@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use oncekey_api::{Code, Problem, cluster::Serving};
+use oncekey_api::{Code, Problem};
 use oncekey_raft::{GroupAlarm, MemberState, MemberStatus, NodeHealth, NodeStatus, ShardStatus};
 use oncekey_types::{NodeId, ShardId};
+use tokio::time::Instant;
 
-use super::App;
+use super::{App, condition::NodeCondition};
 
 /// The node is not ready if a replica has more than this many committed entries left to apply.
 const READY_LAG_MAX: u64 = 1000;
@@ -15,24 +16,56 @@ const READY_LAG_MAX: u64 = 1000;
 /// other's reports every second.
 const ALARM_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Answers the health check of load balancers, which fails if they should send clients to another
-/// node. Anyone can call it, so the error gives no details.
-pub(crate) fn health(app: &App) -> Result<Serving, Problem> {
-    app.check_restored()?;
+/// How long a [`NodeCondition`] is cached. The health check has no rate limit, and computing the
+/// condition looks at every shard.
+const CONDITION_KEPT: Duration = Duration::from_millis(100);
 
+/// Returns the condition of this node, as it was at most a moment ago.
+pub(crate) fn health(app: &App) -> NodeCondition {
+    let mut last = app.last_health.lock();
+    last.take_if(|(at, _)| at.elapsed() >= CONDITION_KEPT);
+    let (_, condition) = last.get_or_insert_with(|| (Instant::now(), condition(app)));
+    condition.clone()
+}
+
+fn condition(app: &App) -> NodeCondition {
+    if let Err(problem) = app.check_restored() {
+        return NodeCondition::Unavailable(problem);
+    }
+
+    let unavailable = |why| NodeCondition::Unavailable(Problem::new(Code::NotReady, why));
+    let degraded = |why| NodeCondition::Degraded(Problem::new(Code::NotReady, why));
     let status = app.node.status();
-    let why = if app.is_shutting_down() {
-        "the node is shutting down"
+    if app.is_shutting_down() {
+        unavailable("the node is shutting down")
     } else if app.authenticator.missing_keys().is_some() {
-        "the node has no token keys"
+        unavailable("the node has no token keys")
     } else if not_a_member(&status).is_some() {
-        "the node is not a member of a cluster"
+        unavailable("the node is not a member of a cluster")
     } else if is_leaving(&status) {
-        "the node is being drained"
+        unavailable("the node is being drained")
+    } else if why_not_ready(app).is_empty() {
+        NodeCondition::Ready
+    } else if is_cut_off(app) {
+        degraded("the node does not reach most nodes of its cluster")
+    } else if has_hanging_disk(&status) {
+        degraded("the disk of the node hangs")
     } else {
-        return Ok(Serving { ready: why_not_ready(app).is_empty() });
-    };
-    Err(Problem::new(Code::NotReady, why))
+        NodeCondition::NotReady
+    }
+}
+
+/// Whether this node and those that it reaches are no majority of the members.
+fn is_cut_off(app: &App) -> bool {
+    let others = app.node.others();
+    let reached = others.values().filter(|other| other.alive).count();
+    let nodes = others.len() + 1;
+    2 * (reached + 1) <= nodes
+}
+
+fn has_hanging_disk(status: &NodeStatus) -> bool {
+    let mut alarms = status.group_alarms.iter().map(|report| &report.alarm);
+    alarms.any(|alarm| matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled))
 }
 
 /// Whether this node is being drained, and another live node can take its clients.

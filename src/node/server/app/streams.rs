@@ -8,7 +8,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use oncekey_api::{Code, Problem};
+use oncekey_api::{Code, Problem, problem::Extensions};
+use oncekey_raft::metrics::Counter;
 use oncekey_types::{DeviceId, UserId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -22,7 +23,12 @@ use crate::{
     },
 };
 
+/// How long a device polls before it asks a node without room for a stream again.
+const RETRY_AFTER_S: u64 = 60;
+
 pub(crate) struct Streams {
+    /// The streams that were refused for lack of room.
+    pub(crate) refused: Counter,
     permits: Arc<FairLimit>,
     open: Mutex<BTreeMap<(UserId, DeviceId), Open>>,
 }
@@ -58,7 +64,11 @@ pub(crate) struct OpenedStream {
 
 impl Streams {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { permits: FairLimit::new(max), open: Mutex::default() })
+        Arc::new(Self {
+            refused: Counter::default(),
+            permits: FairLimit::new(max),
+            open: Mutex::default(),
+        })
     }
 
     /// Registers a stream for `device`, which replaces its previous one. Fails if all permits are
@@ -78,8 +88,14 @@ impl Streams {
             return Err(Problem::new(Code::TooManyRequests, detail));
         }
 
-        let full = || Problem::new(Code::Overloaded, "the node has too many open event streams");
-        let Granted { share, closed_others } = self.permits.take(client, 1).ok_or_else(full)?;
+        // The status is 429 and not 503, because the node serves this device's other requests.
+        let Some(Granted { share, closed_others }) = self.permits.take(client, 1) else {
+            self.refused.increment();
+            let detail = "the node has no room for another event stream; poll meanwhile";
+            let extensions =
+                Extensions { retry_after_s: Some(RETRY_AFTER_S), ..Default::default() };
+            return Err(Problem::with(Code::TooManyRequests, detail, extensions));
+        };
 
         let replaced = Arc::new(Notify::new());
         let open = Open { replaced: Arc::clone(&replaced), opener };

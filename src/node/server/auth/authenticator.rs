@@ -13,7 +13,7 @@ use oncekey_types::{ByteString, CallerId};
 use super::{
     backends::{Backends, has_backend_key},
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
+        AccountPermission, Action, Actor, Authenticated, DevicePermission, DiagnosePermission,
         ErasePermission, KeysPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
@@ -63,8 +63,14 @@ impl Authenticator {
             }
         };
 
-        let backends = Backends { key_hashes: config.backend_keys.clone() };
+        let backends = Backends::new(&config.backend_keys);
         Ok(Self::Required { backends, verifier })
+    }
+
+    /// The backend keys, unless the node is open to all.
+    pub(crate) fn backends(&self) -> Option<&Backends> {
+        let Self::Required { backends, .. } = self else { return None };
+        Some(backends)
     }
 
     fn verifier(&self) -> Option<&Verifier> {
@@ -92,7 +98,7 @@ impl Authenticator {
     /// for them.
     pub(crate) fn requires_signatures(&self) -> bool {
         let Self::Required { backends, verifier: Some(verifier) } = self else { return false };
-        backends.key_hashes.is_empty() && verifier.settings.devices == DeviceAuth::Signature
+        backends.is_empty() && verifier.settings.devices == DeviceAuth::Signature
     }
 
     /// Returns the rate limits that authentication applies, for the metrics.
@@ -161,24 +167,23 @@ impl Authenticator {
         verifier.publisher(&user, device, proof, body.authentication_key.as_ref()).await.map(Some)
     }
 
-    /// Fails unless the request's connection has an operator's certificate.
+    /// Returns the operator whose certificate the request's connection has, and fails if it has none.
     pub(crate) fn operator(
         &self,
         head: &Parts,
         certificates: &Certificates,
-    ) -> Result<(), Problem> {
+    ) -> Result<Actor, Problem> {
         if matches!(self, Self::Open) {
-            return Ok(());
+            return Ok(Actor::local());
         }
 
         let client = head.extensions.get::<ClientAddress>();
-        let certificate = client.and_then(|client| client.certificate.as_deref());
-        let verified = match (certificates.operators(), certificate) {
-            (Some(operators), Some(certificate)) => operators.verify(certificate),
-            _ => Err("is missing".to_owned()),
+        let verified = match client.and_then(|client| client.certificate.as_ref()) {
+            Some(certificate) => certificates.verify_operator(certificate),
+            None => Err("is missing".to_owned()),
         };
 
-        verified.map_err(|reason| {
+        verified.map(Actor).map_err(|reason| {
             let detail = format!(
                 "the client certificate {reason}; create one with `oncekey certs operator`, and \
                  pass it with --certificate"
@@ -238,6 +243,7 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
             head.extensions.insert(DiagnosePermission(user));
         }
         Action::Erase(user) => {
+            head.extensions.get_or_insert_with(Actor::local);
             head.extensions.insert(ErasePermission { user, token: Token::Operator });
         }
     }

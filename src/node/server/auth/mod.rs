@@ -30,8 +30,9 @@ pub(crate) use self::{
     access_key::AccessKeys,
     authenticator::{Authenticator, RequiredAuth, grant},
     permission::{
-        Access, AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
-        ErasePermission, KeysPermission, RemovePermission, ReportPermission, StoredRegistration,
+        Access, AccountPermission, Action, Actor, Authenticated, DevicePermission,
+        DiagnosePermission, ErasePermission, KeysPermission, RemovePermission, ReportPermission,
+        StoredRegistration,
     },
     screening::Screened,
 };

@@ -21,6 +21,7 @@ use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
 use super::signature::{SignedRequest, check_body};
+use super::tokens::claims::TokenIdentity;
 use crate::{
     http::{
         extract::Params,
@@ -157,6 +158,28 @@ impl Authenticated {
     /// with the digest.
     pub(crate) fn check_body(&self, body: &[u8]) -> Result<(), Problem> {
         self.digest.as_deref().map_or(Ok(()), |digest| check_body(digest, body))
+    }
+}
+
+/// Names the operator, backend or support tool that sends a request, for the audit log. Ordinary
+/// requests of users and backends have none.
+#[derive(Clone)]
+pub(crate) struct Actor(pub(crate) String);
+
+impl Actor {
+    /// A caller on a loopback address that needs no credentials.
+    pub(crate) fn local() -> Self {
+        Self("a program on this machine".to_owned())
+    }
+
+    /// The bearer of a token with the erase scope, who acts on the account of `user`.
+    pub(super) fn of_token(identity: &TokenIdentity, user: &UserId) -> Self {
+        Self(match &identity.user {
+            // The log must not keep the name of a user who is erased.
+            Some(subject) if subject == user => "the user's own token".to_owned(),
+            Some(subject) => format!("the token of {subject}"),
+            None => "a token without a subject".to_owned(),
+        })
     }
 }
 

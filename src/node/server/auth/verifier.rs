@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::{
     permission::{
-        AccountPermission, Action, Authenticated, DevicePermission, DiagnosePermission,
+        AccountPermission, Action, Actor, Authenticated, DevicePermission, DiagnosePermission,
         ErasePermission, KeysPermission, PublishProof, RemovePermission, ReportPermission,
         StoredRegistration, caller_of,
     },
@@ -363,6 +363,7 @@ impl Verifier {
             let bearer = self.any_bearer(head).await?;
             let sender = bearer.identity.device.unwrap_or(device);
             let (token, bearer) = if bearer.identity.may_erase {
+                head.extensions.insert(Actor::of_token(&bearer.identity, &user));
                 (Token::Operator, bearer)
             } else if self.settings.devices == DeviceAuth::UserToken {
                 (Token::User, self.bearer_of(head, &user).await?)
@@ -419,6 +420,7 @@ impl Verifier {
             return Err(no_scope(&self.settings.erase_scope, &self.settings));
         }
 
+        head.extensions.insert(Actor::of_token(&bearer.identity, &user));
         head.extensions.insert(ErasePermission { user, token: Token::Operator });
         Ok(Authenticated::charged_to(bearer.budget))
     }

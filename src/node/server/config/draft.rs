@@ -6,7 +6,7 @@ use oncekey_raft::NodeConfig;
 use oncekey_types::{Epoch, NodeId};
 
 use super::{
-    Auth, Config, Overrides, Tlog, advertised, auth,
+    Auth, Config, ConfigFile, Overrides, Tlog, advertised, auth,
     common::{address, cluster_name, node_id},
     error::{Error, both},
     join, node,
@@ -21,6 +21,18 @@ use crate::tls::{CertificateFiles, NodeFiles};
 pub struct Draft {
     sources: Sources,
     settings: Settings,
+    file: Option<ConfigFile>,
+}
+
+impl ConfigFile {
+    /// Reads the hashes of the backend keys as they are configured now. A misspelled setting is an
+    /// error, because it may be this one, which would then seem to be empty.
+    pub(crate) fn backend_keys(&self) -> Result<Vec<[u8; 32]>, Error> {
+        let Draft { sources, settings, .. } = Draft::load(Some(&self.path), &self.overrides)?;
+        sources.check_keys()?;
+        auth::auth(&settings)?;
+        auth::backend_keys(&settings.auth.backend_keys)
+    }
 }
 
 /// The parts of a configuration that refer to files, addresses or other servers, so that these can
@@ -83,7 +95,12 @@ impl Draft {
         let env = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        Self::from_sources(path.zip(text.as_deref()), env, overrides)
+        let draft = Self::from_sources(path.zip(text.as_deref()), env, overrides)?;
+
+        // A pipe cannot be read twice.
+        let path = path.filter(|path| path.is_file());
+        let file = path.map(|path| ConfigFile { path: path.into(), overrides: overrides.clone() });
+        Ok(Self { file, ..draft })
     }
 
     /// Reads the given sources: a file with its path, environment variables, and flags.
@@ -105,7 +122,7 @@ impl Draft {
             sources.add_flag(key, value);
         }
 
-        Ok(Self { settings: Settings::new(&sources), sources })
+        Ok(Self { settings: Settings::new(&sources), sources, file: None })
     }
 
     /// Validates all settings, and returns the typed configuration.
@@ -117,7 +134,7 @@ impl Draft {
         let config = Config::from_settings(&self.settings, &self.sources);
         let config = both(config, tls::check_listeners(&self.settings));
         let ((), (config, ())) = both(self.sources.check_keys(), config)?;
-        Ok(config)
+        Ok(Config { file: self.file.clone(), ..config })
     }
 
     /// Returns the first lines of the transparency log's policy file, which have the log's public

@@ -22,7 +22,7 @@ mod sources;
 mod tlog;
 mod tls;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use oncekey_raft::{EngineKind, Environment, Location, Member, NodeConfig, Protocols, Timing};
 use oncekey_state_machine::{
@@ -59,6 +59,8 @@ pub struct Config {
     pub auth: Auth,
     /// The SHA-256 hashes of the backend keys.
     pub backend_keys: Vec<[u8; 32]>,
+    /// The file from which the backend keys are reloaded, if the configuration has one.
+    pub file: Option<ConfigFile>,
     pub http: Http,
     pub addresses: AddressLimits,
     /// The origins that CORS allows, in the format of the `Origin` header. `*` allows all origins.
@@ -108,6 +110,13 @@ impl Overrides {
     }
 }
 
+/// A configuration file that can be read again, with the flags that override it.
+#[derive(Clone, Debug)]
+pub struct ConfigFile {
+    path: PathBuf,
+    overrides: Overrides,
+}
+
 impl Config {
     fn from_settings(settings: &Settings, sources: &Sources) -> Result<Self, Error> {
         let pool_max = u32::try_from(limits::POOL_MAX).unwrap_or(u32::MAX);
@@ -121,6 +130,7 @@ impl Config {
             tls: tls::tls(settings)?,
             auth: auth::auth(settings)?,
             backend_keys: auth::backend_keys(&settings.auth.backend_keys)?,
+            file: None,
             http: Http::read(settings)?,
             addresses: AddressLimits::read(settings)?,
             allowed_origins: http::allowed_origins(settings)?,

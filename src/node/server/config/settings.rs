@@ -172,7 +172,7 @@ settings! {
         mode: String = "tokens",
         /// SHA-256 hashes of the keys with which your backend publishes, counts, fetches and
         /// removes keys for any user. `oncekey token backend` creates a key and its hash. List two
-        /// while you rotate the key.
+        /// while you rotate the key. A change in the file takes effect without a restart.
         backend_keys: Vec<String>,
         /// Issuer of the users' tokens, exactly as in their iss claim. Without one, only backends
         /// are served. The node finds the issuer's public keys through

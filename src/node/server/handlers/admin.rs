@@ -1,44 +1,51 @@
 //! Serves the health checks and the OpenAPI description.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use axum::{Extension, Json, extract::State};
+use axum::{Extension, Json, extract::State, http::Uri};
 use oncekey_api::{
     Code, Problem,
     cluster::{Health, Serving},
+    path::ALLOW_DEGRADED,
     problem::Extensions,
 };
 use serde_json::Value;
-use tokio::time::Instant;
 
 use crate::{
     app::{
         App,
+        condition::NodeCondition,
         readiness::{health, why_not_ready},
     },
     http::reply::Rejection,
 };
-
-/// How long an answer to `/healthz` is cached. The endpoint has no rate limit, and computing an
-/// answer looks at every shard.
-const HEALTH_KEPT: Duration = Duration::from_millis(100);
 
 /// `GET /livez` succeeds as long as the process answers at all.
 pub(crate) async fn livez() -> Json<Health> {
     Json(Health { ok: true })
 }
 
-/// `GET /healthz` on the public listener: fails only if clients are better off without this node.
+/// `GET /healthz` on the public listener: fails if clients may be better off at another node.
 ///
-/// A node that reaches no quorum still passes the check, and says in the body that it is not ready.
-/// The node cannot know whether the other nodes have lost the quorum too. If they have, and all of
-/// them failed the check, the load balancer would remove every node. Clients could then not even
-/// get bundles without one-time prekeys, which need no quorum.
-pub(crate) async fn healthz(State(app): State<Arc<App>>) -> Result<Json<Serving>, Rejection> {
-    let mut last = app.last_health.lock();
-    last.take_if(|(at, _)| at.elapsed() >= HEALTH_KEPT);
-    let (_, health) = last.get_or_insert_with(|| (Instant::now(), health(&app)));
-    Ok(Json(health.clone()?))
+/// A node that is cut off cannot know whether the others have a quorum. If they have none, all
+/// nodes fail the check, although they could serve bundles without one-time prekeys. A load
+/// balancer can then fall back to the nodes that pass with the query [`ALLOW_DEGRADED`], as with
+/// `serializable=true` in etcd.
+pub(crate) async fn healthz(
+    State(app): State<Arc<App>>,
+    uri: Uri,
+) -> Result<Json<Serving>, Rejection> {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    let allows_degraded = parameters.any(|parameter| parameter == ALLOW_DEGRADED);
+
+    match health(&app) {
+        NodeCondition::Ready => Ok(Json(Serving { ready: true })),
+        NodeCondition::NotReady => Ok(Json(Serving { ready: false })),
+        NodeCondition::Degraded(_) if allows_degraded => Ok(Json(Serving { ready: false })),
+        NodeCondition::Degraded(problem) | NodeCondition::Unavailable(problem) => {
+            Err(problem.into())
+        }
+    }
 }
 
 /// `GET /readyz` succeeds if the node can serve every request:

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use axum::{
-    Json,
+    Extension, Json,
     body::{Body, Bytes},
     extract::State,
     http::{StatusCode, header},
@@ -21,13 +21,14 @@ use oncekey_api::{
     header as names,
 };
 use oncekey_raft::{Backup, BackupError, MembershipChange};
-use oncekey_types::{HashRange, UserHash};
+use oncekey_types::{HashRange, UserHash, limits::BACKUP_PAUSE_MAX};
 
 use crate::{
     app::{App, json_body::JsonBody},
     http::{
         extract::Params,
         reply::{Rejection, unanswered},
+        timeouts::PauseAllowed,
     },
 };
 
@@ -103,7 +104,8 @@ fn streamed(to: u64, backup: Backup) -> Response {
     let from = backup.start();
     tracing::info!(from, to, "backup of a range of users started");
     let headers = [(header::CONTENT_TYPE, "application/octet-stream")];
-    (headers, [(names::BACKUP_FROM, from.to_string())], frames(backup)).into_response()
+    let pause = Extension(PauseAllowed(BACKUP_PAUSE_MAX));
+    (headers, [(names::BACKUP_FROM, from.to_string())], pause, frames(backup)).into_response()
 }
 
 /// Streams the chunks, each prefixed with its length. The next chunk is read only after the

@@ -293,6 +293,7 @@ where
 {
     let requests = RequestCount::default();
     let stream = TimedStream::new(stream, requests.clone(), timeouts.io);
+    let pause = Arc::clone(&stream.pause);
     let router = TowerToHyperService::new(router);
 
     let service = service_fn(move |request: Request<Incoming>| {
@@ -305,9 +306,11 @@ where
 
         let body = request.body().clone();
         let requests = requests.clone();
+        let pause = Arc::clone(&pause);
         let response = router.call(request);
         async move {
             let response = body.discard(timeouts.io, response.await?).await;
+            *pause.lock() = response.extensions().get().copied();
             requests.begun_or_ended();
             Ok::<_, Infallible>(response)
         }

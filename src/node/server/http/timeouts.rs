@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Instant, Sleep, sleep, sleep_until},
@@ -42,6 +43,13 @@ impl RequestCount {
     }
 }
 
+/// An extension of a response, which lets the client pause for this long while it reads.
+#[derive(Clone, Copy)]
+pub(crate) struct PauseAllowed(pub(crate) Duration);
+
+/// Tells a [`TimedStream`] whether the response that it is sending has [`PauseAllowed`].
+pub(crate) type CurrentPause = Arc<Mutex<Option<PauseAllowed>>>;
+
 /// How long a client may take.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
@@ -58,6 +66,7 @@ pub(crate) struct TimedStream<S> {
     stream: S,
     requests: RequestCount,
     limit: Duration,
+    pub(crate) pause: CurrentPause,
     header: Option<Header>,
     /// The timer for sending. It starts when a write blocks, and is cleared when everything is
     /// flushed or another [`PROGRESS_BYTES`] are sent.
@@ -80,7 +89,16 @@ impl<S> TimedStream<S> {
     /// Wraps a new connection. The timeout for its first header starts now, not at the first byte.
     pub(crate) fn new(stream: S, requests: RequestCount, limit: Duration) -> Self {
         let header = Some(Header { after: 0, began: Instant::now(), timeout: None });
-        Self { stream, requests, limit, header, timeout: None, written: 0, lingering: None }
+        Self {
+            stream,
+            requests,
+            limit,
+            pause: Arc::default(),
+            header,
+            timeout: None,
+            written: 0,
+            lingering: None,
+        }
     }
 
     /// Tracks the current header after a read, and returns whether it has timed out. `bytes` is the
@@ -125,7 +143,8 @@ impl<S> TimedStream<S> {
             return polled;
         }
 
-        let timeout = self.timeout.get_or_insert_with(|| Box::pin(sleep(self.limit)));
+        let limit = self.pause.lock().map_or(self.limit, |PauseAllowed(pause)| pause);
+        let timeout = self.timeout.get_or_insert_with(|| Box::pin(sleep(limit)));
         ready!(timeout.as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::TimedOut,
@@ -218,6 +237,17 @@ mod tests {
 
     fn timeouts<S>(stream: S) -> TimedStream<S> {
         TimedStream::new(stream, RequestCount::default(), LIMIT)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_reader_of_a_backup_may_pause_for_longer() {
+        let (ours, _theirs) = duplex(8);
+        let mut stream = timeouts(ours);
+        *stream.pause.lock() = Some(PauseAllowed(10 * LIMIT));
+
+        let began = Instant::now();
+        stream.write_all(&[0; 9]).await.unwrap_err();
+        assert_eq!(began.elapsed(), 10 * LIMIT);
     }
 
     #[tokio::test(start_paused = true)]

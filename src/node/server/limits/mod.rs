@@ -10,9 +10,11 @@
 //! | [`unauthenticated`] | the requests without valid credentials |
 //! | [`addresses`] | what all clients at one IP address do together, also behind a proxy |
 //! | [`fair_limit`] | what is held for a long time: event streams, and the memory of unread replies |
+//! | [`uploads`] | the publishes that the node works on at a time |
 
 pub(crate) mod addresses;
 pub(crate) mod connections;
 pub(crate) mod fair_limit;
 pub(crate) mod rate_limit;
 pub(crate) mod unauthenticated;
+pub(crate) mod uploads;

@@ -21,7 +21,8 @@
 //!
 //! A request is first authenticated from its headers, then its body is read, and only then does it
 //! take one of the node's permits for concurrent requests. So neither an unauthenticated client nor
-//! one that sends slowly can hold a permit that others need.
+//! one that sends slowly can hold a permit that others need. Before it takes that permit, a publish
+//! also waits for its turn among the [uploads](crate::limits::uploads), so fetches go first.
 
 use std::sync::Arc;
 
@@ -53,6 +54,7 @@ use crate::{
         connections::{Connection, InUse},
         fair_limit::{Granted, Share},
         rate_limit::{Active, BODY_UNIT_BYTES, REPLY_UNIT_BYTES, RequestBudgets, overloaded},
+        uploads::UploadPermit,
     },
     routes::operations::Operation,
 };
@@ -79,6 +81,8 @@ struct Permits {
     _caller: Option<Active>,
     /// One of the concurrent requests that all anonymous callers share.
     _anonymous: Option<Active>,
+    /// A part of the bytes of publishes that the node works on at a time.
+    _upload: Option<UploadPermit>,
     /// One of the node's concurrent requests.
     _node: OwnedSemaphorePermit,
 }
@@ -198,23 +202,54 @@ async fn admit(
     let active = budgets.begin(app.http.caller_active_max())?;
     budgets.spend(1)?;
 
-    let _reserved =
-        if authenticated.is_backend { None } else { reserve_body(app, client, operation, body)? };
-    let body = read_body(app, operation, head, body, &authenticated, &budgets).await?;
-    let permits = Permits { _caller: active, _anonymous: None, _node: node_permit(app)? };
+    let (body, upload) = if operation.is_upload() {
+        // Without the box, this branch would enlarge the future of every fetch.
+        let admitting = admit_upload(app, client, operation, head, body, &authenticated, &budgets);
+        let (body, upload) = Box::pin(admitting).await?;
+        (body, Some(upload))
+    } else {
+        (read_body(app, operation, head, body, &authenticated, &budgets).await?, None)
+    };
+
+    let permits =
+        Permits { _caller: active, _anonymous: None, _upload: upload, _node: node_permit(app)? };
     Ok(Admitted { body, budgets, permits: Some(permits), _in_use: in_use })
 }
 
-/// Reserves memory for a large body while it arrives. Without this limit, callers could park an
-/// unfinished publish on every connection, and the node would run out of memory.
-fn reserve_body(
+/// Reads the body of a publish, and waits until the node can begin it.
+///
+/// Memory for the body is reserved until then. Otherwise callers could park an unfinished publish
+/// on every connection. Backends have memory of their own, for which they wait. All other callers
+/// share theirs, and the address that uses the most has to make room.
+async fn admit_upload(
     app: &App,
     client: &ClientAddress,
     operation: &Operation,
-    body: &Body,
-) -> Result<Option<Share>, Problem> {
+    head: &Parts,
+    body: &mut Body,
+    authenticated: &Authenticated,
+    budgets: &RequestBudgets,
+) -> Result<(Bytes, UploadPermit), Problem> {
     let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
     let bytes = announced.unwrap_or(usize::MAX).min(operation.body_max_bytes);
+    let (reservation, _share) = if authenticated.is_backend {
+        (Some(app.uploads.reserve_body(bytes).await?), None)
+    } else {
+        (None, share_of_memory(app, client, bytes)?)
+    };
+
+    let body = read_body(app, operation, head, body, authenticated, budgets).await?;
+    let waited = reservation.as_ref().map_or(Duration::ZERO, |reservation| reservation.waited);
+    let permit = app.uploads.admit(body.len(), waited, app.node.latency_allowance()).await?;
+    Ok((body, permit))
+}
+
+/// Reserves memory for a body of `bytes`, unless it is small.
+fn share_of_memory(
+    app: &App,
+    client: &ClientAddress,
+    bytes: usize,
+) -> Result<Option<Share>, Problem> {
     if bytes <= BODY_MAX_BYTES {
         return Ok(None);
     }
@@ -247,7 +282,8 @@ async fn admit_anonymous(
 
     let body = read_body(app, operation, head, body, &Authenticated::default(), &budgets).await?;
     let anonymous = Some(app.access_keys.begin()?);
-    let permits = Permits { _caller: active, _anonymous: anonymous, _node: node_permit(app)? };
+    let permits =
+        Permits { _caller: active, _anonymous: anonymous, _upload: None, _node: node_permit(app)? };
     Ok(Admitted { body, budgets, permits: Some(permits), _in_use: in_use })
 }
 

@@ -5,6 +5,7 @@
 //! clients, and [`operators`] checks those of operators. [`openapi`] describes the interface.
 
 mod admission;
+mod audit;
 mod openapi;
 pub(crate) mod operations;
 mod operators;

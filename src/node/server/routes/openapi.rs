@@ -549,7 +549,7 @@ mod tests {
         let constants = source.lines().filter_map(|line| {
             let (_, path) = line.strip_prefix("pub const ")?.split_once(" = \"")?;
             let path = path.strip_suffix("\";")?.replace("{*", "{");
-            (!path.starts_with(path::FAILPOINTS)).then_some(path)
+            (path.starts_with('/') && !path.starts_with(path::FAILPOINTS)).then_some(path)
         });
         let mut found = 0;
         for path in constants {

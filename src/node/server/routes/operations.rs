@@ -36,6 +36,16 @@ use crate::{
     http::extract::QueryParams,
 };
 
+/// Whether a request gets a line in the log, if it has an [`Actor`](crate::auth::Actor).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audit {
+    Always,
+    /// One command sends millions of these requests, so each actor gets one line a minute.
+    Sampled,
+    /// The operation neither changes nor exports anything.
+    Never,
+}
+
 pub(crate) type Handler = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
 
 /// Makes a [`Handler`] of a function that takes axum's extractors.
@@ -48,6 +58,7 @@ pub(crate) use handler;
 
 /// One method of one path.
 pub(crate) struct Operation {
+    pub(crate) audit: Audit,
     pub(crate) method: HttpMethod,
     pub(crate) path: &'static str,
     /// Identifies the operation in metrics, traces and the OpenAPI description.
@@ -102,6 +113,7 @@ const fn operation(
     handler: Handler,
 ) -> Operation {
     Operation {
+        audit: if matches!(method, Get) { Audit::Never } else { Audit::Always },
         method,
         path,
         name,
@@ -137,6 +149,15 @@ impl Operation {
     /// public one.
     pub(crate) fn is_on_both_listeners(&self) -> bool {
         matches!(self.access, Access::Support | Access::Erase | Access::Remove)
+    }
+
+    /// Whether the body may be large, which makes a request expensive.
+    pub(crate) fn is_upload(&self) -> bool {
+        self.body_max_bytes > limits::BODY_MAX_BYTES
+    }
+
+    const fn audit(self, audit: Audit) -> Self {
+        Self { audit, ..self }
     }
 
     /// Says who may call the operation.
@@ -300,7 +321,8 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Other(tlog::TILE))
         .problems(&[&[NotFound, NoQuorum]]),
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
-        .summary("Check whether a load balancer should send clients to this node.")
+        .summary("Check whether a load balancer should send clients to this node. With the query `allow=degraded`, a node \
+               that is cut off also passes, although its bundles lack one-time prekeys.")
         .access(Access::OpenUnlimited)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Serving>))
@@ -369,6 +391,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .body(json::<oncekey_api::version::Finalize>)
         .problems(&[&[MembershipConflict, NoQuorum]]),
     operation(Post, path::CLUSTER_CHECK, "check", handler!(check::check))
+        .audit(Audit::Never)
         .summary("Start a scrub of the replicas on every node, or get its progress.")
         .body(json::<check_types::Check>)
         .replies(Json(json::<check_types::CheckStatus>))
@@ -384,11 +407,13 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Get, path::BACKUP_USERS, "backup_users", handler!(backup::users))
         .summary("Stream a backup of the users whose hashes lie between the response header oncekey-backup-from and `to`. \
                Each frame is a four-byte length followed by a chunk.")
+        .audit(Audit::Always)
         .replies(Other("application/octet-stream"))
         .problems(&[&[NotReady, NoQuorum]]),
     operation(Get, path::BACKUP_REPLICA, "backup_replica", handler!(backup::replica))
         .summary("Stream a backup of a range of users from this node's replica, without a quorum. It may lack the newest \
                writes.")
+        .audit(Audit::Always)
         .replies(Other("application/octet-stream"))
         .problems(&[&[NotReady]]),
     operation(Post, path::RESTORE, "restore", handler!(restore::begin))
@@ -398,6 +423,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Json(json::<backup_types::Restored>))
         .problems(&[&[ClusterNotNew, ClockSkew, NoQuorum]]),
     operation(Post, path::RESTORE_RECORDS, "restore_records", handler!(restore::records))
+        .audit(Audit::Sampled)
         .summary("Restore one chunk of a backup, which is the request body.")
         .problems(&[&[ClusterNotNew, EpochChanged, InvalidBody, LimitExceeded, BodyTooLarge, NoQuorum, InsufficientStorage]]),
     operation(Post, path::RESTORE_ERASURES, "restore_erasures", handler!(restore::erasures))
@@ -410,12 +436,14 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .replies(Json(json::<backup_types::Restored>))
         .problems(&[&[ClusterNotNew, EpochChanged, NoQuorum]]),
     operation(Post, path::IMPORT, "import_device", handler!(import::import))
+        .audit(Audit::Sampled)
         .summary("Import a device and its keys from another prekey server.")
         .body(json::<import_types::Device>)
         .body_max_bytes(limits::PUBLISH_MAX_BYTES)
         .replies(Json(json::<import_types::Imported>))
         .problems(&[IMPORT, PUBLISH]),
     operation(Post, path::IMPORT_DRY_RUN, "import_dry_run", handler!(import::dry_run))
+        .audit(Audit::Never)
         .summary("Check whether a device would be imported. Changes nothing.")
         .body(json::<import_types::Device>)
         .body_max_bytes(limits::PUBLISH_MAX_BYTES)

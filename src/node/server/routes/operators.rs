@@ -16,7 +16,7 @@ use oncekey_api::{Code, Problem, path};
 use super::{admission::read_body, operations::Operation};
 use crate::{
     app::App,
-    auth::{Access, Action, Authenticated, RequiredAuth, grant},
+    auth::{Access, Action, Actor, Authenticated, RequiredAuth, grant},
     config::host,
     http::{extract::check_json, reply::Rejection},
     limits::{
@@ -61,8 +61,12 @@ async fn authorize(app: &App, access: Access, head: &mut Parts) -> Result<(), Re
     let operator = if app.required.operators {
         app.authenticator.operator(head, &app.certificates)
     } else {
-        Ok(())
+        Ok(Actor::local())
     };
+    if let Ok(actor) = &operator {
+        head.extensions.insert(actor.clone());
+    }
+    let operator = operator.map(drop);
 
     // Only operations on a user have an action, for which their handler needs a permission.
     let Some(action) = Action::of(access, head).await? else { return Ok(operator?) };

@@ -17,19 +17,21 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{MethodFilter, on},
 };
-use futures_util::future::FutureExt as _;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use oncekey_api::{Code, Problem};
 use tracing::Instrument as _;
 
 use crate::{
-    app::App,
+    app::{App, readiness},
     http::{
         cors,
         reply::{Rejection, add_date, add_epoch},
     },
     limits::addresses::Addresses,
     routes::{
-        admission, openapi,
+        admission,
+        audit::AuditEntry,
+        openapi,
         operations::{Handler, OPERATIONS, Operation, handler},
         operators,
     },
@@ -47,6 +49,17 @@ struct Endpoint {
 impl Endpoint {
     fn operation(self) -> Option<&'static Operation> {
         OPERATIONS.get(self.position?)
+    }
+
+    /// Runs the handler on a `request` that has been admitted.
+    fn handle(self, app: &Arc<App>, request: Request) -> BoxFuture<'static, Response> {
+        let entry =
+            self.operation().and_then(|operation| AuditEntry::begin(app, operation, &request));
+        let handled = (self.handler)(request, Arc::clone(app));
+        match entry {
+            Some(entry) => entry.finish_after(handled),
+            None => handled,
+        }
     }
 }
 
@@ -137,8 +150,7 @@ async fn receive_from_operator(app: Arc<App>, endpoint: Endpoint, request: Reque
             operators::check_site(&head, app.required)?;
             let in_use = operators::admit(app, operation, &mut head, &mut body).await?;
 
-            let response =
-                (endpoint.handler)(Request::from_parts(head, body), Arc::clone(app)).await;
+            let response = endpoint.handle(app, Request::from_parts(head, body)).await;
             Ok::<_, Rejection>(match in_use {
                 Some(in_use) => in_use.until_sent(response),
                 None => response,
@@ -158,13 +170,17 @@ async fn receive_from_client(
 ) -> Response {
     let traced = app.tracing.begin(request.headers());
 
-    let handler = |request| (endpoint.handler)(request, Arc::clone(&app));
+    let handler = |request| endpoint.handle(&app, request);
     let responding = admission::serve(&app, &addresses, endpoint.operation(), request, handler);
     let responding = pin!(responding.map(Result::into_response));
     let mut response = observe(&app, endpoint, traced, responding).await;
 
     add_date(app.now(), response.headers_mut());
-    if app.is_shutting_down() {
+
+    // A load balancer for TCP chooses a node only for a new connection. So the retry of a failed
+    // request needs one, if another node may do better.
+    let is_unfit = response.status().is_server_error() && readiness::health(&app).is_degraded();
+    if app.is_shutting_down() || is_unfit {
         // Tell the client not to reuse the connection. If we closed it without notice, the client's
         // next request might already be on its way, and would be lost.
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

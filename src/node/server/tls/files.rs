@@ -67,7 +67,6 @@ pub(super) struct Loaded<T> {
     pub(super) value: T,
     /// The hash of all files that were read, by which a reload notices a change.
     pub(super) digest: [u8; 32],
-    pub(super) expires: UnixSeconds,
 }
 
 /// A certificate chain with its private key.
@@ -78,6 +77,25 @@ pub(super) struct Pair {
     pub(super) digest: Sha256,
     /// The earliest expiry time in the chain.
     pub(super) expires: UnixSeconds,
+}
+
+impl Clone for Pair {
+    fn clone(&self) -> Self {
+        let Self { chain, key, digest, expires } = self;
+        Self {
+            chain: chain.clone(),
+            key: key.clone_key(),
+            digest: digest.clone(),
+            expires: *expires,
+        }
+    }
+}
+
+/// What to do if a revocation list names the node's own certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfRevoked {
+    Fail,
+    Load,
 }
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
@@ -98,9 +116,17 @@ pub(super) fn server(
     files: &CertificateFiles,
     min_version: MinVersion,
 ) -> Result<Loaded<ServerConfig>, LoadError> {
-    let Pair { chain, key, digest, expires } = pair(files)?;
+    server_with(files, pair(files)?, min_version)
+}
+
+/// Like [`server`], with a `pair` that was read from `files`.
+pub(super) fn server_with(
+    files: &CertificateFiles,
+    Pair { chain, key, digest, .. }: Pair,
+    min_version: MinVersion,
+) -> Result<Loaded<ServerConfig>, LoadError> {
     let value = public(chain, key, min_version).map_err(|error| files.mismatch(&error))?;
-    Ok(Loaded { value, digest: digest.finalize().into(), expires })
+    Ok(Loaded { value, digest: digest.finalize().into() })
 }
 
 /// Builds the TLS configuration of a client listener, which does not ask for client certificates.

@@ -7,7 +7,11 @@ use oncekey_types::{NodeId, UnixSeconds};
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
-use super::{CertificateFiles, LoadError, MinVersion, NodeFiles, files, name, peers};
+use super::{
+    CertificateFiles, LoadError, MinVersion, NodeFiles,
+    files::{self, IfRevoked},
+    name, peers,
+};
 
 /// Returns the reasons why a listener for clients cannot use `files`, if there are any.
 pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
@@ -18,7 +22,8 @@ pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
 /// its certificate.
 pub(crate) fn peer(files: &NodeFiles, node: NodeId, cluster: &str) -> Vec<LoadError> {
     let required = [&files.own.certificate, &files.own.key, &files.authorities];
-    let loaded = peers::load(files, node, cluster, MinVersion::Tls13);
+    let load = |pair| peers::load(files, pair, IfRevoked::Fail, node, cluster, MinVersion::Tls13);
+    let loaded = files::pair(&files.own).and_then(load);
     faults(required.into_iter().chain(&files.revoked), loaded.err())
 }
 

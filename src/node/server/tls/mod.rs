@@ -18,11 +18,10 @@ mod reload;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use oncekey_raft::{Environment, environment::PeerSecurity};
-use oncekey_types::NodeId;
+use oncekey_raft::environment::PeerSecurity;
+use oncekey_types::{NodeId, UnixSeconds};
 use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
-use tokio::{sync::Notify, time::sleep};
 
 pub use self::{
     files::{CertificateFiles, LoadError, MinVersion, NodeFiles},
@@ -30,7 +29,7 @@ pub use self::{
 };
 pub(crate) use self::{name::server_name, operators::ClientCertificate, reload::Certificate};
 use self::{
-    operators::OperatorVerifier,
+    operators::{KnownOperators, OperatorVerifier},
     peers::{NodeTls, PeerGuard},
     reload::Reloadable,
 };
@@ -82,6 +81,7 @@ pub(crate) struct Certificates {
     own: Option<Arc<Reloadable<NodeTls>>>,
     /// The watchers of the files of `public` and `own`, for reloads, alarms and metrics.
     pub(crate) all: Vec<Arc<Certificate>>,
+    known_operators: KnownOperators,
     node: NodeId,
     cluster: String,
 }
@@ -94,8 +94,9 @@ impl Certificates {
 
         let mut public = None;
         if let Some(files) = tls.public.clone() {
-            let load = move || files::server(&files, min_version);
-            let (current, certificate) = reload::load("public", load)?;
+            let paths = files.clone();
+            let configure = move |pair, _| files::server_with(&files, pair, min_version);
+            let (current, certificate) = reload::load("public", paths, configure)?;
             all.push(certificate);
             public = Some(current);
         }
@@ -103,13 +104,17 @@ impl Certificates {
         let mut own = None;
         if let Some(files) = tls.node.clone() {
             let cluster = cluster.to_owned();
-            let load = move || peers::load(&files, node, &cluster, min_version);
-            let (current, certificate) = reload::load("node", load)?;
+            let paths = files.own.clone();
+            let configure = move |pair, if_revoked| {
+                peers::load(&files, pair, if_revoked, node, &cluster, min_version)
+            };
+            let (current, certificate) = reload::load("node", paths, configure)?;
             all.push(certificate);
             own = Some(current);
         }
 
-        Ok(Self { public, own, all, node, cluster: cluster.to_owned() })
+        let known_operators = KnownOperators::default();
+        Ok(Self { public, own, all, known_operators, node, cluster: cluster.to_owned() })
     }
 
     pub(crate) fn for_clients(&self, listener: SocketAddr) -> Option<ListenerTls> {
@@ -127,8 +132,28 @@ impl Certificates {
 
     /// Returns the verifier for operators' client certificates, with the current CAs and
     /// revocations.
-    pub(crate) fn operators(&self) -> Option<Arc<OperatorVerifier>> {
+    fn operators(&self) -> Option<Arc<OperatorVerifier>> {
         Some(Arc::clone(&self.own.as_ref()?.get().operators))
+    }
+
+    /// Returns the subject of `certificate`, if it is an operator's. An error continues the
+    /// sentence "the certificate …".
+    pub(crate) fn verify_operator(
+        &self,
+        certificate: &Arc<ClientCertificate>,
+    ) -> Result<String, String> {
+        self.operators().ok_or("is missing")?.verify(certificate)?;
+        self.known_operators.note(certificate)
+    }
+
+    /// The subject and the expiry time of an operator's certificate that was used at this node, and
+    /// expires within `warning` of `now`.
+    pub(crate) fn expiring_operator(
+        &self,
+        now: UnixSeconds,
+        warning: Duration,
+    ) -> Option<(String, UnixSeconds)> {
+        self.known_operators.next_expiring(&*self.operators()?, now, warning)
     }
 
     /// Returns the mTLS layer for connections between nodes, if the node has a certificate.
@@ -136,41 +161,6 @@ impl Certificates {
         let current = Arc::clone(self.own.as_ref()?);
         let cluster = self.cluster.clone();
         Some(Arc::new(PeerGuard { current, node: self.node, cluster }))
-    }
-
-    /// Returns a future that runs forever, reloads certificates when their files change, and warns
-    /// before they expire. It checks the files periodically, and at once when `requested` is
-    /// notified.
-    pub(crate) fn reload(
-        &self,
-        tls: &Tls,
-        environment: &Environment,
-        requested: Arc<Notify>,
-    ) -> impl Future<Output = ()> + Send + 'static {
-        let poll = tls.poll_interval;
-        let warning = tls.expiry_warning;
-        let all = self.all.clone();
-        let environment = environment.clone();
-
-        async move {
-            loop {
-                for certificate in &all {
-                    certificate.warn_if_expiring(environment.clock.now().to_seconds(), warning);
-                }
-
-                tokio::select! {
-                    () = sleep(poll) => {}
-                    () = requested.notified() => tracing::info!("reloading certificates; other settings need a restart"),
-                }
-
-                for certificate in &all {
-                    let certificate = Arc::clone(certificate);
-                    if environment.blocking.run(move || certificate.reload()).await.is_err() {
-                        tracing::error!("checking a certificate failed");
-                    }
-                }
-            }
-        }
     }
 }
 

@@ -17,14 +17,12 @@ use rustls::{
     pki_types::{CertificateDer, UnixTime},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
-use tokio::time::Instant;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::name::{has_name, operator_name};
 
-/// How long after its last request a certificate counts as in use, for the alarm about its expiry.
-/// This covers a backup job that runs every hour.
-const IN_USE_FOR: Duration = Duration::from_secs(2 * 60 * 60);
+/// How long an expired certificate still raises the alarm. Its holder may have left for good.
+const EXPIRED_SHOWN_FOR_S: u64 = 7 * 24 * 60 * 60;
 
 /// The certificate chain of a connection's client. It is not verified.
 pub(crate) struct ClientCertificate {
@@ -47,19 +45,11 @@ impl ClientCertificate {
 pub(crate) struct OperatorVerifier {
     chains: Arc<dyn ClientCertVerifier>,
     name: String,
-    /// The certificates that were accepted lately, by their subject.
-    in_use: Mutex<BTreeMap<String, LastUse>>,
-}
-
-#[derive(Debug)]
-struct LastUse {
-    at: Instant,
-    expires: UnixSeconds,
 }
 
 impl OperatorVerifier {
     pub(super) fn new(chains: Arc<dyn ClientCertVerifier>, cluster: &str) -> Self {
-        Self { chains, name: operator_name(cluster), in_use: Mutex::default() }
+        Self { chains, name: operator_name(cluster) }
     }
 
     /// Fails unless `certificate` is an operator's. An error continues the sentence "the
@@ -70,22 +60,51 @@ impl OperatorVerifier {
         if !has_name(leaf, &self.name) {
             return Err(format!("is not for an operator of this cluster ({})", self.name));
         }
-
-        // Remember the certificate, so that the node can raise an alarm before it expires.
-        if let Ok((_, parsed)) = X509Certificate::from_der(leaf) {
-            let expires = parsed.validity().not_after.timestamp().try_into().unwrap_or(0);
-            let used = LastUse { at: Instant::now(), expires: UnixSeconds(expires) };
-            self.in_use.lock().insert(parsed.subject().to_string(), used);
-        }
         Ok(())
     }
+}
 
-    /// The subject and the expiry of the certificate in use that expires first.
-    pub(crate) fn next_expiry(&self) -> Option<(String, UnixSeconds)> {
-        let mut in_use = self.in_use.lock();
-        in_use.retain(|_, used| used.at.elapsed() < IN_USE_FOR);
-        let (subject, used) = in_use.iter().min_by_key(|(_, used)| used.expires)?;
-        Some((subject.clone(), used.expires))
+/// The certificate that each operator has used last, by its subject, for the alarm about its
+/// expiry. It is kept however long ago that was, because a job may run only once a week.
+#[derive(Default)]
+pub(super) struct KnownOperators(Mutex<BTreeMap<String, KnownOperator>>);
+
+struct KnownOperator {
+    certificate: Arc<ClientCertificate>,
+    expires: UnixSeconds,
+}
+
+impl KnownOperators {
+    /// Remembers a verified `certificate`, and returns its subject.
+    pub(super) fn note(&self, certificate: &Arc<ClientCertificate>) -> Result<String, String> {
+        let parsed = X509Certificate::from_der(&certificate.leaf);
+        let (_, parsed) = parsed.map_err(|error| format!("cannot be read: {error}"))?;
+        let subject = parsed.subject().to_string();
+        let expires = UnixSeconds(parsed.validity().not_after.timestamp().try_into().unwrap_or(0));
+
+        let known = KnownOperator { certificate: Arc::clone(certificate), expires };
+        self.0.lock().insert(subject.clone(), known);
+        Ok(subject)
+    }
+
+    /// The subject and the expiry time of the certificate that expires first, if that is within
+    /// `warning` of `now`. Forgets those that `verifier` no longer accepts, such as revoked ones.
+    pub(super) fn next_expiring(
+        &self,
+        verifier: &OperatorVerifier,
+        now: UnixSeconds,
+        warning: Duration,
+    ) -> Option<(String, UnixSeconds)> {
+        let is_expiring = |known: &KnownOperator| known.expires.0 < now.0 + warning.as_secs();
+        let is_retired = |known: &KnownOperator| {
+            known.expires.0 + EXPIRED_SHOWN_FOR_S < now.0
+                || verifier.verify(&known.certificate).is_err()
+        };
+
+        let mut all = self.0.lock();
+        all.retain(|_, known| !(is_expiring(known) && is_retired(known)));
+        let (subject, first) = all.iter().min_by_key(|(_, known)| known.expires)?;
+        is_expiring(first).then(|| (subject.clone(), first.expires))
     }
 }
 

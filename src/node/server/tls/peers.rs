@@ -24,7 +24,7 @@ use rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{
-    files::{self, LoadError, Loaded, MinVersion, NodeFiles, Pair, provider},
+    files::{self, IfRevoked, LoadError, Loaded, MinVersion, NodeFiles, Pair, provider},
     name::{node_of, server_name},
     operators::OperatorVerifier,
     reload::Reloadable,
@@ -42,9 +42,12 @@ pub(super) struct NodeTls {
     verifiers: Verifiers,
 }
 
-/// Loads `files` for `node` of `cluster`, and checks that other nodes will accept the certificate.
+/// Loads the CAs and revocation lists of `files` for `node` of `cluster`, and checks that other
+/// nodes will accept the certificate in `pair`.
 pub(super) fn load(
     files: &NodeFiles,
+    Pair { chain, key, mut digest, .. }: Pair,
+    if_revoked: IfRevoked,
     node: NodeId,
     cluster: &str,
     public_min_version: MinVersion,
@@ -53,7 +56,6 @@ pub(super) fn load(
     let mismatch = |error| files.own.mismatch(&error);
 
     // The certificate must name this node.
-    let Pair { chain, key, mut digest, expires } = files::pair(&files.own)?;
     match chain.first().map(|leaf| node_of(leaf, cluster)) {
         Some(Ok(named)) if named == node => {}
         Some(Ok(named)) => {
@@ -83,6 +85,11 @@ pub(super) fn load(
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. },
         )) => {}
+        Err(Error::InvalidCertificate(CertificateError::Revoked)) => {
+            if if_revoked == IfRevoked::Fail {
+                return Err(unusable("is revoked; give the node a new certificate".to_owned()));
+            }
+        }
         Err(error) => {
             return Err(unusable(format!("would be refused by the other nodes: {error}")));
         }
@@ -119,7 +126,7 @@ pub(super) fn load(
     let dialling = Arc::new(dialling);
 
     let value = NodeTls { public, admin, operators, dialling, accepting, verifiers };
-    Ok(Loaded { value, digest: sha2::Digest::finalize(digest).into(), expires })
+    Ok(Loaded { value, digest: sha2::Digest::finalize(digest).into() })
 }
 
 pub(crate) struct Verifiers {

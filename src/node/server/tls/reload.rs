@@ -1,13 +1,20 @@
-//! Certificates that are reloaded when their files change. If the new files are invalid, the old
-//! certificate stays in use.
+//! Certificates that are reloaded when their files change.
+//!
+//! A new certificate is used only if it is valid now, and for all names of the old one.
+//! Otherwise the old certificate stays in use. New CAs and revocation lists take effect even then,
+//! and even if they revoke the node's own certificate, because they may lock out a thief.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use oncekey_types::UnixSeconds;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::files::{LoadError, Loaded};
+use super::{
+    files::{self, CertificateFiles, IfRevoked, LoadError, Loaded, Pair},
+    name,
+};
 
 /// Time between two warnings about the same certificate.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -25,52 +32,84 @@ impl<T> Reloadable<T> {
 /// Watches the files of one certificate, and updates its [`Reloadable`] when they change.
 pub(crate) struct Certificate {
     pub(crate) label: &'static str,
-    reload: Reload,
+    files: CertificateFiles,
+    install: Install,
     status: Mutex<Status>,
 }
 
-/// Loads the files, and compares their digest with the argument. If the files have changed, it
-/// updates the [`Reloadable`], and returns the new digest and expiry time.
-type Reload =
-    Box<dyn Fn([u8; 32]) -> Result<Option<([u8; 32], UnixSeconds)>, LoadError> + Send + Sync>;
+/// Makes a TLS configuration with the given certificate, and returns the digest of its files. If
+/// that differs from the given digest, it also updates the [`Reloadable`].
+type Install = Box<dyn Fn(Pair, IfRevoked, [u8; 32]) -> Result<[u8; 32], LoadError> + Send + Sync>;
 
 struct Status {
+    /// The certificate that is in use.
+    pair: Pair,
     digest: [u8; 32],
-    expires: UnixSeconds,
     reloads: u64,
     failures: u64,
-    /// Why the last reload has failed. It is kept so that the same error is logged only once.
+    /// Why the last reload has failed, if it has.
     last_error: Option<String>,
     warned: Option<Instant>,
 }
 
-/// Loads a TLS configuration with `load`. Returns the configuration, and the [`Certificate`] that
-/// calls `load` again to update it.
+/// Reads the certificate in `files`, and makes a TLS configuration of it with `configure`. Returns
+/// the configuration, and the [`Certificate`] that calls `configure` again to update it.
 pub(super) fn load<T: Send + Sync + 'static>(
     label: &'static str,
-    load: impl Fn() -> Result<Loaded<T>, LoadError> + Send + Sync + 'static,
+    files: CertificateFiles,
+    configure: impl Fn(Pair, IfRevoked) -> Result<Loaded<T>, LoadError> + Send + Sync + 'static,
 ) -> Result<(Arc<Reloadable<T>>, Arc<Certificate>), LoadError> {
-    let Loaded { value, digest, expires } = load()?;
+    let pair = files::pair(&files)?;
+    let Loaded { value, digest } = configure(pair.clone(), IfRevoked::Fail)?;
     let current = Arc::new(Reloadable(RwLock::new(Arc::new(value))));
 
     let updated = Arc::clone(&current);
-    let reload = Box::new(move |known| {
-        let Loaded { value, digest, expires } = load()?;
-        if digest == known {
-            return Ok(None);
+    let install = Box::new(move |pair, if_revoked, known| {
+        let Loaded { value, digest } = configure(pair, if_revoked)?;
+        if digest != known {
+            *updated.0.write() = Arc::new(value);
         }
-        *updated.0.write() = Arc::new(value);
-        Ok(Some((digest, expires)))
+        Ok(digest)
     });
 
-    let status =
-        Status { digest, expires, reloads: 0, failures: 0, last_error: None, warned: None };
-    Ok((current, Arc::new(Certificate { label, reload, status: Mutex::new(status) })))
+    let status = Status { pair, digest, reloads: 0, failures: 0, last_error: None, warned: None };
+    Ok((current, Arc::new(Certificate { label, files, install, status: Mutex::new(status) })))
+}
+
+/// Fails if clients could refuse the `new` certificate at `path`, although they accept the `old`
+/// one.
+fn check_renewal(path: &Path, old: &Pair, new: &Pair) -> Result<(), LoadError> {
+    let (Some(old_leaf), Some(new_leaf)) = (old.chain.first(), new.chain.first()) else {
+        return Ok(());
+    };
+    if old.chain == new.chain {
+        return Ok(());
+    }
+
+    let is_valid_now = new.chain.iter().all(|certificate| {
+        X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())
+    });
+    if !is_valid_now {
+        return Err(LoadError::new(path, "has expired, or is not valid yet"));
+    }
+
+    let listed = name::all_names(new_leaf);
+    let mut missing = name::all_names(old_leaf);
+    missing.retain(|name| !listed.contains(name) && !name::is_valid_for(new_leaf, name));
+    if !missing.is_empty() {
+        let reason = format!(
+            "is not valid for {}, which the certificate in use is: issue it again with all names, \
+             or restart the node if no client needs them any more",
+            missing.join(", ")
+        );
+        return Err(LoadError::new(path, reason));
+    }
+    Ok(())
 }
 
 impl Certificate {
     pub(crate) fn expires(&self) -> UnixSeconds {
-        self.status.lock().expires
+        self.status.lock().pair.expires
     }
 
     /// How often changed files were loaded, and how often they were refused.
@@ -79,39 +118,57 @@ impl Certificate {
         (status.reloads, status.failures)
     }
 
+    /// Why the files are not in use as they are now, if they are not.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        self.status.lock().last_error.clone()
+    }
+
     /// Loads the files if they have changed.
-    pub(super) fn reload(&self) {
-        let known = self.status.lock().digest;
-        let reloaded = (self.reload)(known);
+    pub(crate) fn reload(&self) {
+        let old = self.status.lock().pair.clone();
+        let renewed = files::pair(&self.files).and_then(|new| {
+            check_renewal(&self.files.certificate, &old, &new)?;
+            self.use_pair(new, IfRevoked::Fail)
+        });
+
+        let mut errors = Vec::from_iter(renewed.err().map(|error| error.to_string()));
+        if !errors.is_empty() {
+            let kept = self.use_pair(old, IfRevoked::Load);
+            errors.extend(kept.err().map(|error| error.to_string()));
+            errors.dedup();
+        }
+        let error = (!errors.is_empty()).then(|| errors.join("; "));
 
         let mut status = self.status.lock();
-        let certificate = self.label;
-        match reloaded {
-            Ok(None) => status.last_error = None,
-            Ok(Some((digest, expires))) => {
-                status.digest = digest;
-                status.expires = expires;
-                status.last_error = None;
-                status.warned = None;
-                status.reloads += 1;
-                tracing::info!(certificate, expires = expires.0, "certificate reloaded");
-            }
-            Err(error) => {
-                let error = Some(error.to_string());
-                if status.last_error != error {
-                    let message = "reload failed; the old certificate stays in use";
-                    tracing::error!(certificate, error, "{message}");
-                    status.failures += 1;
-                    status.last_error = error;
-                }
-            }
+        if error.is_some() && error != status.last_error {
+            let certificate = self.label;
+            tracing::error!(certificate, error, "reload failed; the old certificate stays in use");
+            status.failures += 1;
         }
+        status.last_error = error;
+    }
+
+    /// Puts `pair` to use, with the current CAs and revocation lists.
+    fn use_pair(&self, pair: Pair, if_revoked: IfRevoked) -> Result<(), LoadError> {
+        let known = self.status.lock().digest;
+        let digest = (self.install)(pair.clone(), if_revoked, known)?;
+        if digest == known {
+            return Ok(());
+        }
+
+        tracing::info!(certificate = self.label, expires = pair.expires.0, "certificate reloaded");
+        let mut status = self.status.lock();
+        status.pair = pair;
+        status.digest = digest;
+        status.warned = None;
+        status.reloads += 1;
+        Ok(())
     }
 
     /// Logs a warning, at most once a day, if the certificate expires within `warning` of `now`.
-    pub(super) fn warn_if_expiring(&self, now: UnixSeconds, warning: Duration) {
+    pub(crate) fn warn_if_expiring(&self, now: UnixSeconds, warning: Duration) {
         let mut status = self.status.lock();
-        let left_s = status.expires.0.saturating_sub(now.0);
+        let left_s = status.pair.expires.0.saturating_sub(now.0);
         let lately = status.warned.is_some_and(|at| at.elapsed() < WARNING_INTERVAL);
         if left_s > warning.as_secs() || lately {
             return;

@@ -295,6 +295,89 @@ async fn a_revoked_certificate_is_refused_and_no_longer_a_proof() {
 }
 
 #[tokio::test]
+async fn a_revocation_takes_effect_even_if_it_names_the_node_or_comes_with_a_bad_certificate() {
+    let ca = Ca::new("one");
+    let node = Node::try_new(1, |dir| {
+        let list = dir.join("crl.pem");
+        fs::write(&list, ca.revoke(99)).unwrap();
+        NodeFiles { revoked: Some(list), ..ca.node(dir, 1, 1) }
+    });
+    let node = node.unwrap();
+    let list = node.dir.path().join("crl.pem");
+
+    // The thief's certificate has the same serial number, so that one entry revokes both.
+    let thief = Node::try_new(3, |dir| ca.node(dir, 3, 1)).unwrap();
+    fs::write(&list, ca.revoke(1)).unwrap();
+    node.certificate().reload();
+    assert!(connect(&thief, &node).await.1.is_err());
+    assert!(node.certificate().reload_error().unwrap().contains("is revoked"));
+
+    let other = Node::new(2, &ca);
+    fs::write(files(node.dir.path()).own.certificate, "half of a").unwrap();
+    fs::write(&list, ca.revoke(2)).unwrap();
+    node.certificate().reload();
+    assert!(connect(&other, &node).await.1.is_err());
+}
+
+#[test]
+fn a_renewed_certificate_that_clients_could_refuse_is_not_used() {
+    let ca = Ca::new("one");
+    let own = name(1);
+    let both = [own.as_str(), "keys.example.org"];
+    let node = Node::try_new(1, |dir| ca.issue(dir, &both, |_| {})).unwrap();
+    let renew = |names: &[&str], first_year, last_year| {
+        ca.issue(node.dir.path(), names, |params| {
+            params.not_before = date_time_ymd(first_year, 1, 1);
+            params.not_after = date_time_ymd(last_year, 1, 1);
+        });
+        node.certificate().reload();
+        node.certificate().reload_error()
+    };
+
+    assert!(renew(&[&own], 2020, 2100).unwrap().contains("is not valid for keys.example.org"));
+    assert!(renew(&both, 2020, 2021).unwrap().contains("has expired"));
+    assert!(renew(&both, 2099, 2100).unwrap().contains("is not valid yet"));
+    assert_eq!(node.certificate().reloads().0, 0);
+    assert_eq!(renew(&[&own, "*.example.org"], 2020, 2100), None);
+    assert_eq!(node.certificate().reloads().0, 1);
+}
+
+#[tokio::test]
+async fn an_expiring_operator_is_remembered_until_the_certificate_is_revoked_or_long_expired() {
+    let ca = Ca::new("one");
+    let node = Node::try_new(1, |dir| {
+        fs::write(dir.join("crl.pem"), ca.revoke(99)).unwrap();
+        NodeFiles { revoked: Some(dir.join("crl.pem")), ..ca.node(dir, 1, 1) }
+    });
+    let node = node.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let end = date_time_ymd(2100, 1, 1);
+    let files = ca.issue(dir.path(), &["operator.test.oncekey"], |params| {
+        params.serial_number = Some(7.into());
+        params.not_after = end;
+    });
+    let certificate = Arc::new(present(&node, &files.own, &TLS13).await.unwrap());
+
+    let day = Duration::from_secs(24 * 60 * 60);
+    let warns = |days: i64| {
+        let now = end.unix_timestamp() + days * 24 * 60 * 60;
+        let now = UnixSeconds(now.try_into().unwrap());
+        node.certificates.expiring_operator(now, 14 * day).is_some()
+    };
+    let revoke = |serial| {
+        fs::write(node.dir.path().join("crl.pem"), ca.revoke(serial)).unwrap();
+        node.certificate().reload();
+    };
+
+    node.certificates.verify_operator(&certificate).unwrap();
+    revoke(98);
+    assert_eq!([-15, -13, 6, 8].map(warns), [false, true, true, false]);
+    node.certificates.verify_operator(&certificate).unwrap();
+    revoke(7);
+    assert!(!warns(-13));
+}
+
+#[tokio::test]
 async fn a_node_starts_with_an_expired_certificate_which_others_refuse() {
     let ca = Ca::new("one");
     let node = Node::new(1, &ca);

@@ -5,7 +5,8 @@
 //! | 75% | Garbage collection also takes files with little garbage. |
 //! | 80% | The *headroom* begins. An alarm is raised, and only a repair places data on the disk. |
 //! | 85% | The log is no longer kept for absent replicas. |
-//! | 90% | The *reserve* begins. New keys are refused, and no copy of a shard is fetched. |
+//! | 90% | The *reserve* begins. No copy of a shard is fetched. A shard whose quorum needs this disk refuses new keys. |
+//! | 95% | The disk is *exhausted*. A replica that its shard can do without takes no more entries. |
 //!
 //! The planner, snapshots, the log, garbage collection, the quota and the alarm all ask
 //! [`DiskSpace`].
@@ -15,8 +16,7 @@
 //! headroom is not capped, because it must hold all that is written during the hours in which a
 //! snapshot is sent.
 
-use std::io;
-use std::path::Path;
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,9 @@ const RESERVE_MIN_BYTES: u64 = 32 << 20;
 const RESERVE_MAX_BYTES: u64 = 4 << 30;
 /// The headroom of a node without data, on a large disk that other programs have filled.
 const SHARED_HEADROOM_BYTES: u64 = 4 << 30;
+
+/// How many levels of folders a data folder has.
+const FOLDER_DEPTH: u32 = 5;
 
 /// The space on a node's disk in bytes, as far as unprivileged processes can use it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -66,6 +69,44 @@ impl DiskSpace {
         let used = stat.f_frsize.saturating_mul(stat.f_blocks.saturating_sub(stat.f_bfree));
         let free = stat.f_frsize.saturating_mul(stat.f_bavail);
         Ok(Self { total: used.saturating_add(free), free, state, kept_log: 0 })
+    }
+
+    /// Checks that [`Self::of`] measures the disk of every file in the data `folder`.
+    ///
+    /// # Errors
+    ///
+    /// When its file system reports no size, or when a link or a mount puts a part of it on another
+    /// file system. That disk could fill up without an alarm.
+    pub fn check_measurable(folder: &Path) -> io::Result<()> {
+        let shown = folder.display();
+        Self::of(folder, 0).map_err(|error| {
+            io::Error::other(format!(
+                "cannot measure the free space in {shown} ({error}); put node.data_dir on a file \
+                 system that reports its size"
+            ))
+        })?;
+
+        let device = fs::metadata(folder)?.dev();
+        let mut parts = vec![(folder.join("log"), 1), (folder.join("state"), 1)];
+        while let Some((part, depth)) = parts.pop() {
+            // A part may not exist yet, and a running node may delete one at any time.
+            let Some(metadata) = fs::metadata(&part).ok().filter(fs::Metadata::is_dir) else {
+                continue;
+            };
+            if metadata.dev() != device {
+                return Err(io::Error::other(format!(
+                    "{} is on another file system than {shown}, so its disk could fill up \
+                     unnoticed; keep all of node.data_dir on one file system",
+                    part.display()
+                )));
+            }
+
+            if depth < FOLDER_DEPTH {
+                let entries = fs::read_dir(&part).into_iter().flatten().flatten();
+                parts.extend(entries.map(|entry| (entry.path(), depth + 1)));
+            }
+        }
+        Ok(())
     }
 
     /// The bytes that should stay free: a fifth of the disk. That is too much to ask of a large
@@ -118,9 +159,14 @@ impl DiskSpace {
         self.headroom().midpoint(self.reserve()).saturating_sub(self.free)
     }
 
-    /// Whether new keys must be refused.
+    /// Whether the disk has no room for new keys.
     pub fn is_in_reserve(self) -> bool {
         self.free < self.reserve()
+    }
+
+    /// Whether less than half of the reserve is left.
+    pub fn is_exhausted(self) -> bool {
+        self.free < self.reserve() / 2
     }
 }
 
@@ -137,6 +183,18 @@ mod tests {
         let space = DiskSpace::of(folder.path(), 0).unwrap();
         assert!(0 < space.free && space.free <= space.total, "{space:?}");
         assert!(DiskSpace::of(&folder.path().join("missing"), 0).is_err());
+    }
+
+    #[test]
+    fn a_data_folder_with_a_part_on_another_file_system_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let part = folder.path().join("state/fjall");
+        fs::create_dir(folder.path().join("state")).unwrap();
+        DiskSpace::check_measurable(folder.path()).unwrap();
+
+        std::os::unix::fs::symlink("/dev", &part).unwrap();
+        let error = DiskSpace::check_measurable(folder.path()).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("{} is on another", part.display())), "{error}");
     }
 
     #[test]
@@ -161,6 +219,7 @@ mod tests {
                 first(|space| !space.fits(0)),
                 first(|space| space.log_excess() > 0),
                 first(DiskSpace::is_in_reserve),
+                first(DiskSpace::is_exhausted),
             ];
             assert!(steps.map(Option::unwrap).is_sorted_by(|a, b| a < b), "{total}: {steps:?}");
         }

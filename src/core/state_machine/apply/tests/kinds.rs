@@ -143,7 +143,7 @@ fn a_pool_has_room_for_fewer_key_packages_if_they_are_large() {
     assert!((1..=limit).all(|id| matches!(add(id, KEY_PACKAGE_MAX_BYTES), Outcome::Published(_))));
     assert_eq!(
         add(limit + 1, 300),
-        Outcome::Refused(Refusal::PoolFull { count: limit, given: 1, limit })
+        Outcome::Refused(Refusal::PoolFull { kind: MLS, count: limit, given: 1, limit })
     );
 }
 

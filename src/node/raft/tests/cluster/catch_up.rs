@@ -155,7 +155,7 @@ async fn a_replica_that_cannot_be_repaired_keeps_its_log_only_up_to_the_limit() 
     // Entries get through, and a snapshot does not.
     let links = Links::of(&cluster, LATE);
     for node in cluster.nodes.keys() {
-        links.to(&cluster.members[node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+        links.to(&cluster.members[node]).payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     let mut config = cluster.config(LATE);
     config.environment.network = Arc::new(links).network();

@@ -109,11 +109,26 @@ async fn a_leader_that_nobody_can_dial_is_replaced_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_large_packets_do_not_reach_is_replaced_before_any_upload_is_lost() {
+    let linked = Linked::start().await;
+    for other in OTHERS {
+        let link = linked.links[&other].to(&linked.cluster.members[&LEADER]);
+        link.packet_max_bytes.store(1400, Ordering::Relaxed);
+    }
+
+    let follower = &linked.cluster.nodes[&OTHERS[0]];
+    let is_replaced =
+        |_: &Node| shard(follower, linked.shard).leader.is_some_and(|leader| leader != LEADER);
+    linked.cluster.wait("another node leads", is_replaced).await;
+    submit(follower, PublishKeys::sample(bob(), DeviceId(2), 1..=KEYS).into()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_entries_never_arrive_gives_up_although_its_pings_do() {
     let linked = Linked::start().await;
     for other in OTHERS {
         let link = linked.links[&LEADER].to(&linked.cluster.members[&other]);
-        link.packet_max_bytes.store(1000, Ordering::Relaxed);
+        link.payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     // The entry with so many keys does not fit, and all later ones wait behind it.
     let mut users = (0..).map(|number| UserId::new(format!("user {number}")).unwrap());
@@ -226,7 +241,7 @@ async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
 
     for from in [LEADER, OTHERS[1]] {
         let link = linked.links[&from].to(&linked.cluster.members[&slow]);
-        link.packet_max_bytes.store(1000, Ordering::Relaxed);
+        link.payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     let large = PublishKeys::sample(bob(), DeviceId(2), 1..=KEYS);
     submit(leader, large.into()).await;
@@ -249,7 +264,7 @@ async fn a_fetch_does_not_wait_behind_an_upload_on_its_way_to_the_leader() {
     let follower = &cluster.nodes[&OTHERS[0]];
     assert_eq!(issued(&submit(follower, fetch_command(1)).await), 1);
     let link = links[&OTHERS[0]].to(&cluster.members[&LEADER]);
-    link.packet_max_bytes.store(2000, Ordering::Relaxed);
+    link.payload_max_bytes.store(2000, Ordering::Relaxed);
     let upload = PublishKeys::sample(bob(), DeviceId(2), 1..=KEYS).into();
     tokio::select! {
         biased;
@@ -318,7 +333,7 @@ async fn a_node_without_a_replica_knows_that_the_quorum_waits_for_a_snapshot() {
     // Heartbeats get through, and the snapshot does not.
     let links = Links::of(&cluster, late);
     for node in cluster.nodes.keys() {
-        links.to(&cluster.members[node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+        links.to(&cluster.members[node]).payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     let mut config = cluster.config(late);
     config.environment.network = Arc::new(links).network();

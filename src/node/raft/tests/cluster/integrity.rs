@@ -314,7 +314,7 @@ async fn a_dispute_ends_for_a_voter_that_still_waits_for_a_snapshot() {
     // Heartbeats and fetches get through, and the snapshot does not.
     let links = Links::of(&cluster, THIRD);
     for node in [WRONG, RIGHT] {
-        links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+        links.to(&cluster.members[&node]).payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     let mut config = cluster.config(THIRD);
     config.environment.network = Arc::new(links).network();
@@ -345,7 +345,7 @@ async fn a_repair_turns_to_another_node_when_its_source_is_lost() {
     cluster.wait("all reach the leader", |node| node.status().members[&THIRD].is_alive).await;
 
     // The repair asks the leader first, and the first piece of the snapshot blocks that connection.
-    let limits = [RIGHT, THIRD].map(|node| &links.to(&cluster.members[&node]).packet_max_bytes);
+    let limits = [RIGHT, THIRD].map(|node| &links.to(&cluster.members[&node]).payload_max_bytes);
     limits.iter().for_each(|limit| limit.store(1000, Ordering::Relaxed));
     corrupt(&cluster, Corruption::Silent).await;
     cluster.nodes[&WRONG].check(1).await;

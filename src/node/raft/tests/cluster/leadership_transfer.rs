@@ -170,7 +170,7 @@ async fn a_paused_leader_does_not_transfer_to_a_voter_that_is_being_removed() {
     let links = Arc::new(Links::of(&cluster, new));
     membership::join_over(&mut cluster, new, links.network()).await;
     for node in (1..=3).map(NodeId) {
-        links.to(&cluster.members[&node]).packet_max_bytes.store(1000, Ordering::Relaxed);
+        links.to(&cluster.members[&node]).payload_max_bytes.store(1000, Ordering::Relaxed);
     }
     let node = &cluster.nodes[&LEADER];
     change_membership(node, MembershipChange::Activate { nodes: [new].into() }).await.unwrap();

@@ -19,25 +19,36 @@ pub(crate) struct Link {
     pub(crate) inbound: watch::Sender<bool>,
     /// A connection is stuck for ever once more than this is sent at once, as with a wrong MTU.
     pub(crate) packet_max_bytes: Arc<AtomicUsize>,
+    /// The same, but padding does not count. So pings get through, as on a very slow link.
+    pub(crate) payload_max_bytes: Arc<AtomicUsize>,
     /// Whether that has happened to a connection.
     pub(crate) was_stuck: Arc<AtomicBool>,
 }
 
 impl Link {
     fn carry(&self, pipe: Pipe, mut is_open: watch::Receiver<bool>) {
-        let max_bytes = Arc::clone(&self.packet_max_bytes);
+        let packet_max_bytes = Arc::clone(&self.packet_max_bytes);
+        let payload_max_bytes = Arc::clone(&self.payload_max_bytes);
         let was_stuck = Arc::clone(&self.was_stuck);
         tokio::spawn(pipe.carry(1 << 16, async move |packet| {
             if is_open.wait_for(|is_open| *is_open).await.is_err() {
                 return Verdict::Close;
             }
-            if packet.len() > max_bytes.load(Ordering::Relaxed) {
+            if packet.len() > packet_max_bytes.load(Ordering::Relaxed)
+                || payload_bytes(&packet) > payload_max_bytes.load(Ordering::Relaxed)
+            {
                 was_stuck.store(true, Ordering::Relaxed);
                 return std::future::pending().await;
             }
             Verdict::Deliver
         }));
     }
+}
+
+/// The length of `packet` without its padding, which is a long run of zeros.
+fn payload_bytes(packet: &[u8]) -> usize {
+    let zeros = packet.split(|byte| *byte != 0).map(<[u8]>::len);
+    packet.len() - zeros.filter(|zeros| *zeros > 1000).sum::<usize>()
 }
 
 /// The links of one node to the addresses of the others.
@@ -49,6 +60,7 @@ impl Links {
             outbound: watch::Sender::new(true),
             inbound: watch::Sender::new(true),
             packet_max_bytes: Arc::new(usize::MAX.into()),
+            payload_max_bytes: Arc::new(usize::MAX.into()),
             was_stuck: Arc::default(),
         };
         let others = cluster.members.iter().filter(|(other, _)| **other != node);

@@ -157,6 +157,41 @@ async fn draining_a_node_while_another_is_down_blocks_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn the_last_founder_finds_the_members_after_it_has_lost_its_state() {
+    let mut cluster = Cluster::start(5).await;
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
+
+    let [old, new] = [[1, 2], [4, 5]].map(|ids| ids.map(NodeId));
+    for node in new {
+        join(&mut cluster, node).await;
+        let activate = MembershipChange::Activate { nodes: [node].into() };
+        change_membership(&cluster.nodes[&old[0]], activate).await.unwrap();
+    }
+    let drain = MembershipChange::Drain { nodes: old.into(), is_forced: true };
+    change_membership(&cluster.nodes[&old[0]], drain).await.unwrap();
+    let drained = old.map(|node| cluster.nodes.remove(&node).unwrap());
+    for (id, node) in old.into_iter().zip(drained) {
+        cluster.wait("it is removed", |other| other.member(id).is_none()).await;
+        timeout(DEADLINE, node.faulted()).await.unwrap();
+        node.shutdown().await;
+    }
+
+    let founder = NodeId(3);
+    cluster.stop(founder).await;
+    let folder = cluster.folder(founder);
+    std::fs::rename(folder.join("state"), folder.with_extension("lost")).unwrap();
+    let join = new.map(|node| cluster.members[&node].peer.clone()).into();
+    cluster.start_with(NodeConfig { join, ..cluster.config(founder) }).await;
+    let reaches_all = |node: &Node| {
+        let members = node.status().members;
+        members.len() == 3 && members.values().all(|member| member.is_alive)
+    };
+    cluster.wait("all know each other", reaches_all).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&founder], fetch_command(1)).await), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_two_versions_work_together() {
     let mut cluster = Cluster::start(1000).await;
     submit(&cluster.nodes[&NodeId(1)], register()).await;

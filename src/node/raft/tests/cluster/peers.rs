@@ -51,6 +51,11 @@ mod reply {
     pub(super) const REFUSED: &[u8] = &[1];
 }
 
+/// Asks the node `by` to serve a direct connection for data. The greeting has no padding.
+fn serve(by: u64) -> impl Serialize {
+    (purpose::SERVE, by, DATA, false, "")
+}
+
 fn encoded(message: impl Serialize) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, bincode::config::standard()).unwrap()
 }
@@ -122,7 +127,7 @@ impl Speaker {
     }
 
     async fn served(&self, by: &Node) -> TcpStream {
-        let serve = (purpose::SERVE, by.status().node.0, DATA);
+        let serve = serve(by.status().node.0);
         let (answer, stream) = self.greet(&by.peer_addr().to_string(), serve).await;
         assert_eq!(answer[0], hello_reply::WELCOME, "{answer:?}");
         stream
@@ -164,7 +169,7 @@ async fn a_node_that_is_not_a_member_is_not_served() {
     for (speaker, expected) in
         [(outsider, hello_reply::REFUSED), (member, hello_reply::INCARNATION_MISMATCH)]
     {
-        let (answer, mut stream) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
+        let (answer, mut stream) = speaker.greet(&address, serve(1u64)).await;
         assert_eq!(answer[0], expected, "{speaker:?}: {answer:?}");
         let removal = || submit_bare(shard, &removal(DeviceId(1)));
         assert_eq!(ask(&mut stream, kind::SUBMIT, removal()).await, None, "{speaker:?}");
@@ -209,7 +214,7 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
     {
         let (answer, stream) = member.greet(&relay, through(2, 2)).await;
         assert_eq!(answer[0], hello_reply::WELCOME, "{answer:?}");
-        let (answer, _) = speaker.greet_on(stream, (purpose::SERVE, 2u64, DATA)).await;
+        let (answer, _) = speaker.greet_on(stream, serve(2u64)).await;
         assert_eq!(answer[0], expected, "{speaker:?}: {answer:?}");
     }
 }
@@ -229,8 +234,7 @@ async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
             assert_begins(reply.as_ref(), MEMBERS, "it learns who the members are");
             assert_eq!(reply.unwrap()[MEMBERS.len()], 1, "without a reason, it was admitted");
             assert_eq!(ask(&mut stream, kind::LIST_PEERS, ()).await, None, "it is served");
-            let (answer, _) =
-                impostor.greet(&address, (purpose::SERVE, node.status().node.0, DATA)).await;
+            let (answer, _) = impostor.greet(&address, serve(node.status().node.0)).await;
             assert_eq!(answer[0], hello_reply::REFUSED, "{answer:?}");
         }
         assert!(Instant::now() < deadline, "it is not recorded as waiting");
@@ -265,7 +269,7 @@ async fn a_greeting_is_short_and_its_strings_are_printable() {
         let (reply, _) = Speaker::outsider().ask(&address, kind::JOIN, join).await;
         assert_begins(reply.as_ref(), reply::REFUSED, &program);
         let speaker = Speaker { peer: program, ..Speaker::outsider() };
-        let (answer, _) = speaker.greet(&address, (purpose::SERVE, 1u64, DATA)).await;
+        let (answer, _) = speaker.greet(&address, serve(1u64)).await;
         assert_eq!(answer[0], hello_reply::REFUSED, "{speaker:?}");
     }
     let long = (64u32 * 1024 + 1).to_be_bytes();
@@ -312,8 +316,7 @@ async fn a_connection_of_a_node_that_is_removed_is_closed() {
     .unwrap();
     cluster.wait("it is removed", |node| node.member(leaving).is_none()).await;
     assert_eq!(ask(&mut stream, kind::LIST_PEERS, ()).await, None, "it is still served");
-    let (answer, _) =
-        speaker.greet(&cluster.members[&NodeId(1)].peer, (purpose::SERVE, 1u64, DATA)).await;
+    let (answer, _) = speaker.greet(&cluster.members[&NodeId(1)].peer, serve(1u64)).await;
     assert_eq!(answer[0], hello_reply::REMOVED);
 }
 

@@ -24,8 +24,8 @@ async fn wait_for_refusal(cluster: &Cluster, expected: Option<NodeId>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_new_keys_are_refused_and_only_while_a_live_replica_is_in_its_reserve() {
+/// Three nodes with Bob's keys, and the disk of [`FULL`].
+async fn start() -> (Cluster, SimDisks) {
     let mut cluster = Cluster::planned(3, 1000);
     let disks = SimDisks::new();
     let mut config = cluster.config(FULL);
@@ -35,6 +35,30 @@ async fn only_new_keys_are_refused_and_only_while_a_live_replica_is_in_its_reser
     cluster.start_node(NodeId(2)).await;
     cluster.formed().await;
     submit(&cluster.nodes[&FULL], register()).await;
+    (cluster, disks)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_on_a_full_disk_falls_behind_instead_of_stopping_uploads() {
+    let (cluster, disks) = start().await;
+    let id = led_by(&cluster, FULL).await;
+    let [full, other] = [FULL, NodeId(1)].map(|node| &cluster.nodes[&node]);
+
+    disks.set_size(0);
+    let is_replaced = |_: &Node| shard(other, id).leader.is_some_and(|leader| leader != FULL);
+    cluster.wait("another node leads", is_replaced).await;
+    wait_for_refusal(&cluster, None).await;
+    let uploaded = shard(other, id).applied;
+    assert!(shard(full, id).applied < uploaded, "the full disk still takes entries");
+
+    disks.set_size(1 << 30);
+    cluster.wait("it has caught up", |node| shard(node, id).applied >= uploaded).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_new_keys_are_refused_and_only_while_the_quorum_needs_a_full_disk() {
+    let (mut cluster, disks) = start().await;
+    cluster.stop(NodeId(2)).await;
 
     disks.set_size(0);
     wait_for_refusal(&cluster, Some(FULL)).await;
@@ -52,6 +76,6 @@ async fn only_new_keys_are_refused_and_only_while_a_live_replica_is_in_its_reser
 
     disks.set_size(0);
     wait_for_refusal(&cluster, Some(FULL)).await;
-    cluster.stop(FULL).await;
+    cluster.start_node(NodeId(2)).await;
     wait_for_refusal(&cluster, None).await;
 }

@@ -147,7 +147,7 @@ async fn the_target_of_a_running_split_keeps_its_term_across_a_restart() {
     // Votes get through and users do not, so the split cannot finish.
     for (from, links) in &links {
         for to in nodes.iter().filter(|to| *to != from) {
-            links.to(&cluster.members[to]).packet_max_bytes.store(8000, Ordering::Relaxed);
+            links.to(&cluster.members[to]).payload_max_bytes.store(8000, Ordering::Relaxed);
         }
     }
     request_shards(&cluster.nodes[&nodes[0]], SHARDS + 1).await.unwrap();

@@ -226,6 +226,18 @@ const REQUESTS: &[Metric] = &[
         },
     )
     .advice("If it is high, the node is under attack, or a proxy is missing from `http.trusted_proxies`."),
+    counter(
+        "oncekey_backend_requests_total",
+        &["key"],
+        "Requests with each backend key, which is named by the first eight digits of its hash.",
+        |scrape, out| {
+            let backends = scrape.app.authenticator.backends();
+            for (key, requests) in backends.map(|keys| keys.requests()).unwrap_or_default() {
+                out.labelled(&[&key], requests);
+            }
+        },
+    )
+    .advice("Remove an old key when its count has stopped growing on all nodes."),
     gauge(
         "oncekey_certificate_expiry_timestamp_seconds",
         &["certificate"],

@@ -106,7 +106,7 @@ async fn a_device_has_one_stream_and_a_node_no_more_than_its_limit() {
     other.until("pool_low").await;
 
     let target = path::events(&devices[2].user, devices[2].device);
-    assert_eq!(node.send(Request::get(target)).await.problem_code(), "overloaded");
+    assert_eq!(node.send(Request::get(target)).await.problem_code(), "too_many_requests");
     drop(other);
     eventually(async || {
         let mut third = Stream::open(&node, &devices[2]).await;
@@ -133,7 +133,7 @@ async fn an_address_with_many_streams_makes_room_for_others() {
     }
     let mut bob = Device::new("bob", 1);
     node.register(&mut bob, 1).await;
-    Stream::open_from(&node, &bob, "192.0.2.66").await.until("HTTP/1.1 503").await;
+    Stream::open_from(&node, &bob, "192.0.2.66").await.until("HTTP/1.1 429").await;
     let mut stream = Stream::open(&node, &bob).await;
     stream.until("pool_low").await;
     let rest = timeout(LONG, streams[0].socket.read_to_end(&mut Vec::new())).await;

@@ -45,5 +45,6 @@ async fn a_node_that_is_drained_sends_clients_away_unless_it_is_the_last() {
     until(async || nodes[0].ask_admin(drain.clone()).await.status == 204).await;
     until(async || health(&nodes[0]).await.1.contains("being drained")).await;
     nodes.pop().unwrap().ended().await.unwrap();
-    until(async || health(&nodes[0]).await.0 == 200).await;
+    let degraded = Request::get(format!("{}?{}", path::HEALTHZ, path::ALLOW_DEGRADED));
+    until(async || nodes[0].send(degraded.clone()).await.status == 200).await;
 }

@@ -59,8 +59,13 @@ async fn every_metric_is_documented_and_counts() {
     assert!(text.ends_with("# EOF\n") && !text.contains("bob"), "{text}");
     let mut documented = documented();
     for (name, (_, labels)) in &mut documented {
-        // This node has no certificates and no other replicas.
-        let others = ["oncekey_certificate_", "oncekey_peer_", "oncekey_shard_replica_lag_entries"];
+        // This node has no backend keys, no certificates and no other replicas.
+        let others = [
+            "oncekey_backend_",
+            "oncekey_certificate_",
+            "oncekey_peer_",
+            "oncekey_shard_replica_lag_entries",
+        ];
         if others.iter().any(|other| name.starts_with(other)) {
             labels.clear();
         }

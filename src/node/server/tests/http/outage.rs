@@ -96,9 +96,10 @@ async fn without_a_quorum_a_node_answers_from_its_replica_and_pops_nothing() {
     node.ok(Request::fetch("/v1/bundles", "many", &carol)).await;
     assert_eq!(node.metric(failures).await - failures_before, 6.0, "a user among many counts too");
 
-    // It stays in a load balancer, which may prefer other nodes.
-    let health = async || node.ok(Request::get("/healthz")).await.body;
-    until(async || health().await == r#"{"ready":false}"#).await;
+    // A load balancer uses it only as a last resort.
+    until(async || node.send(Request::get("/healthz")).await.status == 503).await;
+    let degraded = node.ok(Request::get("/healthz?allow=degraded")).await;
+    assert_eq!(degraded.body, r#"{"ready":false}"#);
     let ready = node.ask_admin(Request::get("/readyz")).await;
     assert_eq!(ready.problem_code(), "not_ready");
     assert!(!ready.json()["reasons"].as_array().unwrap().is_empty(), "{ready:?}");

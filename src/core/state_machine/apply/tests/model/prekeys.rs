@@ -193,7 +193,7 @@ impl Publishing<'_> {
         let count = stored.keys.len() as u32;
         let given = entering.len() as u32;
         if count + given > limit {
-            return Err(Refusal::PoolFull { count, given, limit });
+            return Err(Refusal::PoolFull { kind: upload.kind, count, given, limit });
         }
         if given > 0 {
             stored.keys.extend(entering.into_iter().map(|prekey| (prekey, time)));
