@@ -138,7 +138,7 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
 }
 
 /// Checks the `beginning` of a file, so that a wrong encoding gives one clear error, and not an
-/// obscure one for each line. PowerShell writes UTF-16, in which ASCII has a zero in every character.
+/// obscure one for each line. PowerShell writes UTF-16, whose letters have zero bytes.
 fn check_encoding(beginning: &[u8]) -> io::Result<()> {
     let reason = match beginning {
         [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {

@@ -167,7 +167,7 @@ impl Authenticator {
         verifier.publisher(&user, device, proof, body.authentication_key.as_ref()).await.map(Some)
     }
 
-    /// Returns the operator whose certificate the request's connection has, and fails if it has none.
+    /// Returns the operator whose certificate the connection has, and fails if it has none.
     pub(crate) fn operator(
         &self,
         head: &Parts,
