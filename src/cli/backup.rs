@@ -97,7 +97,7 @@ enum Command {
         #[arg(value_name = "LOCATION")]
         location: String,
         #[command(flatten)]
-        operator: OperatorKeyArgument,
+        operator: Box<OperatorKeyArgument>,
         #[command(flatten)]
         key: OperatorKeyFile,
     },

@@ -147,8 +147,8 @@ impl OperatorKeyArgument {
     /// Returns this key if it is given, and otherwise the public key of `private`.
     pub(crate) fn or_from(&self, private: &OperatorKeyFile) -> Result<OperatorPublic> {
         match (&self.operator_key, &private.key) {
-            (Some(public), _) => Ok(public.0.clone()),
-            (None, Some(_)) => Ok(private.open()?.public().clone()),
+            (Some(public), _) => Ok(public.0),
+            (None, Some(_)) => Ok(*private.open()?.public()),
             (None, None) => {
                 let missing = "the operator's key is missing: set --operator-key or --key";
                 Err(Usage(missing.to_owned()).into())
