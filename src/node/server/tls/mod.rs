@@ -136,7 +136,7 @@ impl Certificates {
         Some(Arc::clone(&self.own.as_ref()?.get().operators))
     }
 
-    /// Returns the subject of `certificate`, if it is an operator's. An error continues the
+    /// Returns a name for `certificate`, if it is an operator's. An error continues the
     /// sentence "the certificate …".
     pub(crate) fn verify_operator(
         &self,

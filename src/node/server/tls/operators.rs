@@ -75,7 +75,8 @@ struct KnownOperator {
 }
 
 impl KnownOperators {
-    /// Remembers a verified `certificate`, and returns its subject.
+    /// Remembers a verified `certificate`, and returns its subject and serial number. A
+    /// stolen certificate and its replacement usually differ only in the latter.
     pub(super) fn note(&self, certificate: &Arc<ClientCertificate>) -> Result<String, String> {
         let parsed = X509Certificate::from_der(&certificate.leaf);
         let (_, parsed) = parsed.map_err(|error| format!("cannot be read: {error}"))?;
@@ -83,8 +84,9 @@ impl KnownOperators {
         let expires = UnixSeconds(parsed.validity().not_after.timestamp().try_into().unwrap_or(0));
 
         let known = KnownOperator { certificate: Arc::clone(certificate), expires };
-        self.0.lock().insert(subject.clone(), known);
-        Ok(subject)
+        let name = format!("{subject}, serial {}", hex::encode_upper(parsed.raw_serial()));
+        self.0.lock().insert(subject, known);
+        Ok(name)
     }
 
     /// The subject and the expiry time of the certificate that expires first, if that is within
