@@ -373,6 +373,12 @@ impl CallError {
         self.failure().is_rate_limit()
     }
 
+    /// Whether a node or its proxy has replied. Otherwise this device may be offline.
+    pub fn has_reply(&self) -> bool {
+        use AttemptFailure::{Problem, ReplyMalformed, ReplyTooLarge, Status};
+        matches!(self.failure(), Problem(_) | Status(_) | ReplyMalformed | ReplyTooLarge)
+    }
+
     /// Whether the cluster has no space for new keys. Other calls still work.
     pub fn is_out_of_space(&self) -> bool {
         self.failure().is_out_of_space()

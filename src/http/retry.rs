@@ -20,6 +20,10 @@ const CONNECT_TIMEOUTS: u32 = 3;
 /// and the outcome of the call would become unknown.
 const DEADLINE_PARTS: u32 = 20;
 
+/// A call waits for a rate limit of this length even if it has other credentials. Those would
+/// identify the caller, and honest nodes ask for such pauses whenever a device writes to a group.
+const SHORT_PAUSE_MAX: Duration = Duration::from_secs(5);
+
 /// The input of the policy: the state of a call that has no answer with a quorum yet.
 pub(crate) struct Situation<'a> {
     /// The attempts so far. Any that has no failure was answered without a quorum.
@@ -77,7 +81,9 @@ pub(crate) fn next_step(config: &HttpConfig, call: &Situation<'_>) -> Step {
     if is_exhausted || history.failures().any(is_final) {
         return Step::Stop;
     }
-    if call.has_fallback && history.failures().any(AttemptFailure::is_rate_limit) {
+    let is_rate_limited = history.failures().any(AttemptFailure::is_rate_limit);
+    let has_long_pause = call.nodes.iter().any(|node| node.pause > SHORT_PAUSE_MAX);
+    if call.has_fallback && is_rate_limited && has_long_pause {
         return Step::Stop;
     }
 

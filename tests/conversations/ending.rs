@@ -100,6 +100,13 @@ impl World {
         self.violation(*to, &format!("{what}: {message} of {sender}, {reason:?}, {history:?}"));
     }
 
+    /// Whether a device says that it cannot look `peer` up. The threat model names this limit of
+    /// devices without the fallback to their token.
+    async fn is_refused(&self, id: Id, peer: &str) -> bool {
+        let devices = self.messenger(id).devices(peer).await.unwrap_or_default();
+        devices.iter().any(|device| device.unusable == Some(Reason::AccessKeyRefused))
+    }
+
     async fn check_that_lies_come_to_light(&mut self) {
         self.pass(DAY + HOUR).await;
         self.wake_up().await;
@@ -108,7 +115,7 @@ impl World {
                 // The user may have answered on another device, and a block hides all events.
                 let is_handled = self.ledger.relation(self.user(id), peer).has_resolved
                     || self.known_block(id, peer).is_blocked;
-                if !is_handled && !self.was_warned(id, peer) {
+                if !is_handled && !self.was_warned(id, peer) && !self.is_refused(id, peer).await {
                     self.violation(id, &format!("is not told that it has used false keys: {peer}"));
                 }
             }

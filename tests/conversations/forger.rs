@@ -34,7 +34,8 @@ pub(crate) fn begin_session(
     let signed_prekey = bundle.signed_prekey.key;
     let bundle = bundle.verify(now.to_seconds(), &Expectations::default()).ok()?;
     let initiated = bundle.initiate(from.local(), AppAd::new(HANDSHAKE_AD).unwrap(), rng).unwrap();
-    let sealed = initiated.seal(&[]).unwrap();
+    // The renewal token is all zeros, and there is no crossing proof.
+    let sealed = initiated.seal(&[0; 18]).unwrap();
     let mut ratchet = Ratchet::initiator(&sealed.session, &signed_prekey, rng).unwrap();
     Some(Ciphertext {
         session: *sealed.session.transcript().as_bytes(),

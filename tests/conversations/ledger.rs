@@ -144,6 +144,8 @@ pub(crate) struct Memory {
     pub(crate) known_removed: BTreeSet<Id>,
     /// The devices to which it has written in a true session that it has not ended.
     pub(crate) sessions: BTreeSet<Id>,
+    /// The devices that it has accepted as their users' own, by writing to them or reading them.
+    pub(crate) met: BTreeSet<Id>,
     pub(crate) used_prekeys: BTreeMap<u32, SessionId>,
     pub(crate) written: BTreeSet<String>,
     /// Its messages that are cancelled or have expired.
@@ -172,6 +174,10 @@ pub(crate) struct Written {
     pub(crate) lifetime: Duration,
     /// The users for whom an outbox has returned it.
     pub(crate) sent_to: BTreeSet<User>,
+    /// The devices for which an outbox has returned it.
+    pub(crate) readers: BTreeSet<Id>,
+    /// The true account keys of the recipients whom its sender had pinned when it was written.
+    pub(crate) account_keys: BTreeMap<User, AccountPublic>,
     /// The recipients for whom its sender has withdrawn it, with `cancel` or `forget`.
     pub(crate) cancelled_for: BTreeSet<User>,
     /// It is owed to each device that its recipients and its sender had when `send` took it.
@@ -184,6 +190,7 @@ pub(crate) struct Delivery {
     pub(crate) first_sent: Option<TimestampMs>,
     /// What `receive` has last done with an intact envelope.
     pub(crate) received: Option<Received>,
+    pub(crate) received_at: TimestampMs,
     /// The sending device showed the recipient as blocked when its user wrote the message.
     pub(crate) is_blocked_by_sender: bool,
     /// One side has lost the session in which the message was sent.

@@ -17,6 +17,7 @@ pub(crate) struct Packet {
     pub(crate) access_key: Option<AccessKey>,
     pub(crate) pairing_proof: Option<PairingProof>,
     pub(crate) body: Body,
+    pub(crate) access_key_version: u64,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -24,7 +25,7 @@ pub(crate) enum Body {
     Message { transmission: Transmission, ciphertext: Ciphertext },
     Notice { transmission: Transmission },
     Reply { receipts: Vec<MessageId>, unreadable: Vec<(MessageId, u32)>, answers: Vec<Ciphertext> },
-    Logout,
+    Logout { messages: Vec<[u8; 16]> },
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -89,7 +90,7 @@ impl std::fmt::Display for Body {
                 write!(f, "message {:02x?}/{number} in {:02x?}", &id[..2], &ciphertext.session[..2])
             }
             Self::Notice { .. } => write!(f, "notice"),
-            Self::Logout => write!(f, "logout"),
+            Self::Logout { .. } => write!(f, "logout"),
             Self::Reply { receipts, unreadable, .. } => {
                 write!(f, "{} receipts, {} resend requests", receipts.len(), unreadable.len())
             }

@@ -105,10 +105,8 @@ async fn three_terminals_chat_through_a_pairing_a_crash_a_failover_and_a_removal
     phone.shows("the user has no such device; list the devices again").await?;
     let mut alice = Terminal::start(&cluster, dir.path(), "alice/1", "bob")?;
     alice.shows("bob no longer uses device 2.").await?;
-    alice
-        .shows("A message could not be read: the device is not on its user's list of devices.")
-        .await?;
-    ensure!(!alice.shown.iter().any(|line| line.contains("money")), "{:#?}", alice.shown);
+    alice.shows("[from a device that bob no longer has] send money").await?;
+    ensure!(!alice.shown.iter().any(|line| line == "bob: send money"), "{:#?}", alice.shown);
 
     alice.types("/logout").await?;
     alice.shows("You have logged out.").await?;

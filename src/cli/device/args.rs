@@ -171,11 +171,11 @@ Pair a second device for Carol (left) with her first one (right):
         /// Id of the device to remove.
         device: u32,
     },
-    /// Reset your account key, because it has leaked or the device that holds it is lost.
+    /// Reset your account key, after a reinstall or because the key has leaked.
     ///
-    /// The token must have the scope oncekey:reset-account-key. Your other devices have a few days
-    /// to object; repeat the command after that waiting period. Every contact is asked whether to
-    /// trust the new key.
+    /// The token must have the scope oncekey:reset-account-key. Your other devices are removed, and
+    /// every contact is asked whether to trust the new key. If the operator lets your other devices
+    /// object first, repeat the command after the time that it prints.
     ResetAccountKey,
     /// Recover a key store that was restored from an old copy, by discarding its prekeys and
     /// sessions.

@@ -89,7 +89,7 @@ pub(super) async fn reset_account_key(messenger: &Messenger, output: Output) -> 
         Some(time) => {
             format!("your other devices can object until {}; then repeat this command", date(time))
         }
-        None => "the new account key is valid; add or remove each of your old devices".to_owned(),
+        None => "the new account key is valid, and this is your only device".to_owned(),
     };
     output.show(text, &json!({ "waits_until_ms": waits_until }))
 }

@@ -115,6 +115,15 @@ fn row(item: &Item) -> Option<(String, Value)> {
             "verification": level(message.verification),
             "unconfirmed": message.is_unconfirmed,
         }),
+        Item::FormerDeviceMessage(message) => json!({
+            "kind": "former_device_message",
+            "id": message.id,
+            "from": message.from,
+            "device": message.device,
+            "to": message.to,
+            "sent_ms": message.sent_at,
+            "body": ByteString::from(message.body.clone()),
+        }),
         Item::Unreadable(report) => json!({
             "kind": "unreadable",
             "from": report.from.as_ref().map(ToString::to_string),

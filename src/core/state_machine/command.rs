@@ -662,7 +662,7 @@ impl Default for Policy {
         Self {
             retry_window_ms: 10 * 60 * 1000,
             per_caller: BucketPolicy { capacity: 6, refill_ms: 10 * 60 * 1000 },
-            account_key_reset_wait_ms: 3 * 24 * 60 * 60 * 1000,
+            account_key_reset_wait_ms: 0,
             device_expiry_ms: 0,
         }
     }

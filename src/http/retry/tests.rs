@@ -108,7 +108,8 @@ fn the_retry_policy_follows_its_table() {
         (Given { retry_after: [900, 0, 0], ..three("") }, ask("bc", 4000, 4000)),
         (Given { retry_after: [900, 700, 800], ..three("") }, Wait(ms(700))),
         (Given { retry_after: [60_000; 3], ..one("a=429") }, Stop),
-        (Given { has_fallback: true, ..one("a=429") }, Stop),
+        (Given { has_fallback: true, retry_after: [6000; 3], ..one("a=429") }, Stop),
+        (Given { has_fallback: true, retry_after: [1000; 3], ..one("a=429") }, Wait(ms(1000))),
         // The budget holds only for retries.
         (Given { budget_wait: 500, ..three("") }, ask("abc", 12_000, 4000)),
         (Given { budget_wait: 500, ..three("a=503") }, Wait(ms(500))),

@@ -103,9 +103,9 @@ mod protocol;
 pub use flows::{Config, Preset, SafetyNumbers};
 pub use keystore::{KeyStoreError, Passphrase, StoreKey, StoreSecret};
 pub use messenger::{
-    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Error, Item, Message, Messenger,
-    Received, SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered, Unreadable,
-    UnsentRecipient,
+    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Error, FormerDeviceMessage, Item,
+    Message, Messenger, Received, SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered,
+    Unreadable, UnsentRecipient,
 };
 pub use oncekey_http::NetworkError;
 pub use oncekey_trust::{

@@ -9,6 +9,7 @@ use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
 use crate::{
     claim::ServersClaim,
     events::{PendingReset, TrustEvent},
+    former::MessageDigest,
     log::Unconfirmed,
     lookup::Lookup,
     protocol::{
@@ -41,8 +42,8 @@ pub enum Evidence<'a> {
     // From the devices of the record's user.
     /// An envelope with this header has arrived.
     Header(Header<'a>),
-    /// The device says that it has logged out.
-    Logout(&'a PeerDevice),
+    /// The device says that it has logged out, and names its last messages.
+    Logout(&'a PeerDevice, &'a [MessageDigest]),
     /// An item from this user was put into the inbox, so the application now knows of the user.
     MessageShown,
     /// The device has replaced a working session.
@@ -110,6 +111,9 @@ pub struct Header<'a> {
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum LookupFailure {
+    /// No node has replied, so this device may be offline.
+    NoReply,
+    /// A node has replied with an error.
     Unavailable,
     /// The servers have refused every access key, or there is no credential to ask with.
     AccessKeyRefused,
@@ -124,6 +128,7 @@ pub struct Policy {
     pub require_log_proof: bool,
     pub require_quorum: bool,
     pub token_fallback: bool,
+    pub carry_over_messages: bool,
     pub max_list_age: Duration,
 }
 
@@ -158,6 +163,8 @@ pub struct Outcome {
     pub record: TrustRecord,
     /// The sessions with these keys must end in the same transaction.
     pub ended_sessions: Vec<DeviceKey>,
+    /// The sessions with these keys may only decrypt from now on.
+    pub retired_sessions: Vec<DeviceKey>,
     pub verdict: Result<(), Refusal>,
 }
 

@@ -27,8 +27,6 @@ use crate::{
 
 /// A user is looked up again before a message if the last lookup is this old.
 const REFRESH_AFTER: Duration = Duration::from_secs(10 * 60);
-/// For how long after its logout the last envelopes of a device may still arrive.
-const LOGOUT_GRACE: Duration = Duration::from_secs(60 * 60);
 
 /// What an envelope holds, which decides how much trust it needs.
 #[derive(Clone, Copy, PartialEq)]
@@ -85,8 +83,8 @@ impl Gate {
     /// - [`Reason::AwaitingOwnDevice`] if no pairing has verified the local user's own key yet.
     /// - [`Reason::Unconfirmed`] if a proof from the transparency log contradicts the pinned keys,
     ///   or if the log has not confirmed the key and we have refused the servers' last response.
-    /// - [`Reason::NoKeys`] if there is such a contradicting proof, and the user has no devices
-    ///   left.
+    /// - [`Reason::NoKeys`] or [`Reason::AccountGone`] if there is such a contradicting proof, and
+    ///   the user has no devices left.
     pub fn check_account(&self) -> Result<(), Reason> {
         if self.is_blocked() {
             return Err(Reason::Blocked);
@@ -104,7 +102,11 @@ impl Gate {
             return Ok(());
         }
         if self.is_disputed() {
-            return Err(if self.has_no_devices() { Reason::NoKeys } else { Reason::Unconfirmed });
+            return Err(if self.has_no_devices() {
+                self.why_no_devices()
+            } else {
+                Reason::Unconfirmed
+            });
         }
         if self.is_unconfirmed() && self.failure() == Some(Reason::Unconfirmed) {
             return Err(Reason::Unconfirmed);
@@ -127,7 +129,7 @@ impl Gate {
             return Err(Reason::AccessKeyRefused);
         }
         if self.has_no_devices() && !self.is_own {
-            return Err(Reason::NoKeys);
+            return Err(self.why_no_devices());
         }
         Ok(())
     }
@@ -169,13 +171,14 @@ impl Gate {
         }
         self.check_list(traffic)?;
 
-        match self.pin.logouts.get(&peer.device) {
-            Some(logout) if arrived <= logout.plus(LOGOUT_GRACE) => Ok(()),
-            // The sender may have registered since our last lookup. Without a credential we cannot
-            // find out, so being listed is enough.
-            None if self.lacks_credential() => Ok(()),
-            _ => self.check_registered(peer, traffic),
+        // A device that has logged out is no longer registered, but its last envelopes still count.
+        let has_announced_logout = self.pin.logouts.contains_key(&peer.device);
+        // The sender may have registered since our last lookup. Without a credential we cannot find
+        // out, so being listed is enough.
+        if has_announced_logout || self.lacks_credential() {
+            return Ok(());
         }
+        self.check_registered(peer, traffic)
     }
 
     /// Checks that a list is pinned, and is fresh and confirmed enough to be used.
@@ -190,7 +193,7 @@ impl Gate {
         }
         if self.list().is_none() {
             return wait(if self.account().is_some() {
-                Reason::NoKeys
+                self.why_no_devices()
             } else {
                 Reason::UnknownUser
             });

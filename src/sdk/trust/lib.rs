@@ -36,6 +36,7 @@
 mod claim;
 mod events;
 mod evidence;
+mod former;
 mod gate;
 mod log;
 mod lookup;
@@ -49,6 +50,7 @@ pub use events::{EventFilter, PendingReset, TrustEvent, TrustEventKind};
 pub use evidence::{
     Context, Decision, Evidence, Header, LookupFailure, Outcome, OwnDevice, Policy, Refusal,
 };
+pub use former::{LOGOUT_MESSAGES_MAX, MessageDigest};
 pub use gate::{Gate, Traffic};
 pub use log::{Unconfirmed, is_day_over};
 pub use lookup::{EnvelopeKey, Lookup, Lookups};

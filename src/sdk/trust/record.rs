@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     events::{Cause, EventFilter, Events, TrustEvent},
+    former::{Departure, FormerDevice, Logout, MessageDigest},
     log::{LogCheck, LogStatus},
     lookup::{Access, Backoff, Baseline, Lookups},
     protocol::{Fingerprint, PairingSecret, PeerDevice, PinnedDeviceList, Reason, encoding},
@@ -86,6 +87,8 @@ pub struct TrustRecord {
     pub(crate) is_unsynced: bool,
     /// What servers have shown under the account key in use.
     pub(crate) pin: Pin,
+    /// The devices that have left the pinned list, the latest last.
+    pub(crate) former_devices: Vec<FormerDevice>,
     /// A different account key, which the local user is asked to accept or reject.
     pub(crate) offer: Option<Offer>,
     /// Set while we cannot tell which account key is right. The local user is then asked about
@@ -118,10 +121,12 @@ pub(crate) struct Pin {
     /// device that announces its logout is added here, so that it does not count as logged out
     /// before the servers confirm that.
     pub(crate) registered: Vec<DeviceId>,
+    /// Whether the servers had no account of the user at the time `checked`.
+    pub(crate) is_account_gone: bool,
     /// The newest list that a device of the user has named in an envelope.
     pub(crate) announced: Option<Announcement>,
-    /// The listed devices that have announced their logout, and when each announcement arrived.
-    pub(crate) logouts: BTreeMap<DeviceId, TimestampMs>,
+    /// The listed devices that have announced their logout.
+    pub(crate) logouts: BTreeMap<DeviceId, Logout>,
 }
 
 /// A device's claim about which list is its user's current one.
@@ -161,6 +166,7 @@ impl TrustRecord {
             access: Access::default(),
             is_unsynced: false,
             pin: Pin::default(),
+            former_devices: Vec::new(),
             offer: None,
             withdrawn: None,
             log: LogCheck::default(),
@@ -186,9 +192,14 @@ impl TrustRecord {
         self.decisions.blocked.value
     }
 
+    /// Whether the user was written to or added by code.
+    pub fn was_contacted(&self) -> bool {
+        self.decisions.is_contact
+    }
+
     /// Whether the user was written to or added by code, and is not blocked.
     pub fn is_contact(&self) -> bool {
-        self.decisions.is_contact && !self.is_blocked()
+        self.was_contacted() && !self.is_blocked()
     }
 
     /// The events for the application. Those of a blocked user wait until the block ends.
@@ -293,6 +304,11 @@ impl TrustRecord {
         self.offer.as_ref()?.list.as_ref()
     }
 
+    /// Whether the local user has rejected the key in use, or a new one.
+    pub fn has_rejection(&self) -> bool {
+        self.rejected().is_some()
+    }
+
     /// Whether the local user has rejected the key in use.
     pub fn is_account_rejected(&self) -> bool {
         self.rejected().is_some_and(|key| self.account() == Some(key))
@@ -377,6 +393,62 @@ impl TrustRecord {
     /// the device off.
     pub fn is_logged_out(&self, device: DeviceId) -> bool {
         self.pin.logouts.contains_key(&device) && !self.pin.registered.contains(&device)
+    }
+
+    /// Whether a device has logged out, and had not sent the message with this `digest` by then.
+    pub fn is_after_logout(
+        &self,
+        device: DeviceId,
+        digest: impl FnOnce() -> MessageDigest,
+    ) -> bool {
+        let logout = self.pin.logouts.get(&device).filter(|_| self.is_logged_out(device));
+        logout.is_some_and(|logout| !logout.messages.contains(&digest()))
+    }
+
+    /// When this device noticed that a device had left the pinned list, or had logged out.
+    pub fn departure_of(&self, device: DeviceId, key: Fingerprint) -> Option<TimestampMs> {
+        if self.check_listed(device, key).is_ok() {
+            return self.pin.logouts.get(&device).map(|logout| logout.arrived);
+        }
+        let former = self.former_devices.iter().find(|former| former.is(device, key))?;
+        Some(former.noticed)
+    }
+
+    /// Whether a device has left with a list that is newer than the one with this `seq`.
+    pub fn has_lost_device_after(&self, seq: Seq) -> bool {
+        self.former_devices.iter().any(|former| match former.departure {
+            Departure::Removed(list) | Departure::KeyReplaced(list) => list > seq,
+            Departure::AwaitsList => false,
+        })
+    }
+
+    /// The account key in use, or else the one that was in use until it was withdrawn.
+    pub fn last_account(&self) -> Option<AccountPublic> {
+        self.account().or(self.withdrawn)
+    }
+
+    /// The devices that may be the user's, whichever of the account keys that this device has seen
+    /// is the true one.
+    pub fn possible_devices(&self) -> Vec<PeerDevice> {
+        let offered = self.offered_list().map_or(&[][..], PinnedDeviceList::devices);
+        let offered = offered.iter().map(|listed| (listed.device, listed.identity));
+        let former = self.former_devices.iter();
+        let replaced = former.filter(|former| !matches!(former.departure, Departure::Removed(_)));
+        let replaced = replaced.map(|former| (former.device, former.identity));
+
+        let mut devices = self.devices_in_use();
+        for (device, identity) in offered.chain(replaced) {
+            let peer = PeerDevice { user: self.user.clone(), device, identity };
+            if !devices.contains(&peer) {
+                devices.push(peer);
+            }
+        }
+        devices
+    }
+
+    /// Why a user who [has no devices](Self::has_no_devices) cannot be written to.
+    pub(crate) fn why_no_devices(&self) -> Reason {
+        if self.pin.is_account_gone { Reason::AccountGone } else { Reason::NoKeys }
     }
 
     /// Whether the servers have no device of a user whose account key is known.

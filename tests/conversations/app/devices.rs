@@ -120,8 +120,8 @@ impl World {
         self.ledger.reset_since_backup.insert(self.user(new));
         old.into_iter().for_each(|id| self.note_removal(new, id));
         self.sync(new).await;
-        if primary != new {
-            self.remove(new, primary).await;
+        if self.installs[primary].is_compromised() {
+            self.rotate_access_key(new).await;
         }
     }
 

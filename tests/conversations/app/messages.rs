@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncekey_client::{Item, Messenger, Preset, Reason, Received, UnsentRecipient};
+use oncekey_client::{
+    FormerDeviceMessage, Item, Message, Messenger, Preset, Reason, Received, UnsentRecipient,
+};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
@@ -26,6 +28,8 @@ impl World {
             at: self.now(),
             lifetime: 30 * DAY,
             sent_to: BTreeSet::new(),
+            readers: BTreeSet::new(),
+            account_keys: self.pinned_account_keys(from),
             cancelled_for: BTreeSet::new(),
             deliveries: BTreeMap::new(),
         };
@@ -162,10 +166,12 @@ impl World {
         for item in items {
             self.call(id, "acknowledges", async |messenger| messenger.acknowledge(&item).await)
                 .await?;
-            if let Item::Message(message) = item {
-                let deliveries = &mut self.ledger.message_mut(&message.id).deliveries;
+            if let Item::Message(Message { id: message, .. })
+            | Item::FormerDeviceMessage(FormerDeviceMessage { id: message, .. }) = item
+            {
+                let deliveries = &mut self.ledger.message_mut(&message).deliveries;
                 deliveries.entry(id).and_modify(|delivery| delivery.times_read += 1);
-                self.installs[id].memory.acknowledged.insert(message.id);
+                self.installs[id].memory.acknowledged.insert(message);
             }
         }
         Some(())

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use oncekey_client::{Item, Message, UserId};
+use oncekey_client::{FormerDeviceMessage, Item, Message, UserId};
 
 use super::{Exception, Owed};
 use crate::{
     ledger::{Cause, Delivery, Id, ShownTrust, User},
-    world::{UNKNOWN_SENDER, World},
+    world::{Owner, UNKNOWN_SENDER, World},
 };
 
 impl World {
@@ -53,6 +53,11 @@ impl World {
                 screen.from_unknown_sender += usize::from(message.from.as_str() == UNKNOWN_SENDER);
                 self.check_message(id, message);
             }
+            Item::FormerDeviceMessage(message) => {
+                screen.messages.insert(message.id.clone());
+                screen.from_unknown_sender += usize::from(message.from.as_str() == UNKNOWN_SENDER);
+                self.check_former_device_message(id, message);
+            }
             Item::Unreadable(report) => {
                 let is_unknown = report
                     .from
@@ -93,7 +98,27 @@ impl World {
         }
         let shown =
             ShownTrust { level: message.verification, is_unconfirmed: message.is_unconfirmed };
-        self.check_peer(id, written.from, written.at, Some(shown));
+        let from = written.from;
+        self.check_peer(id, from, written.at, Some(shown));
+        self.installs[id].memory.met.insert(from);
+    }
+
+    /// Only the message of a device that has left is marked, unless somebody has lied about its
+    /// user or the servers have lost the device.
+    fn check_former_device_message(&self, id: Id, message: &FormerDeviceMessage) {
+        let written = &self.ledger.messages[&message.id];
+        let sender = &self.installs[written.from];
+        assert_eq!(message.from.as_str(), sender.user);
+        assert_eq!(message.body, written.body);
+        if self.installs[id].memory.acknowledged.contains(&message.id) {
+            self.violation(id, &format!("shows a message twice: {}", message.id));
+        }
+
+        let is_attacked = self.ledger.causes.contains(&(sender.user, Cause::Attack));
+        let may_be_lost = self.ledger.rolled_back.contains(sender.user);
+        if sender.is_current() && sender.owner != Owner::Impostor && !is_attacked && !may_be_lost {
+            self.violation(id, &format!("marks the message of a current device: {}", message.id));
+        }
     }
 
     /// The messages that a device has not shown.
@@ -122,7 +147,7 @@ impl World {
 
         match self.exception(owed) {
             Some(Exception::ForwardSecrecy) => is_reported,
-            Some(Exception::Expired) => {
+            Some(Exception::Expired | Exception::AccountChanged) => {
                 is_reported
                     || !readers.is_empty()
                     || sender.user == recipient.user

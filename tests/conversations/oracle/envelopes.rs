@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use oncekey_client::{Envelope, Received};
+use oncekey_client::{Envelope, Preset, Received};
 use oncekey_x3dh::responder::ReceivedMessage;
 
 use crate::{
@@ -30,6 +30,7 @@ impl World {
         assert!(readers.next().is_none(), "two devices can open the envelope");
         assert_eq!(self.installs[posted.to].address, envelope.to);
         if let Some(message) = &envelope.message_id {
+            self.check_reader(message, &posted);
             self.note_transmission(message, &posted);
             if self.installs[from].memory.withdrawn.contains(message) {
                 self.violation(
@@ -44,9 +45,45 @@ impl World {
         posted
     }
 
+    /// The holder of a new account key gets no message that was reported as delivered, and with
+    /// `SecurityFirst` none that was written for the old key.
+    fn check_reader(&self, message: &str, &Posted { from, to, .. }: &Posted) {
+        let written = &self.ledger.messages[message];
+        let sender = &self.installs[from];
+        let peer = self.user(to);
+        let is_new_reader = !written.readers.contains(&to) && !written.deliveries.contains_key(&to);
+        if !sender.is_honest() || !is_new_reader || peer == sender.user {
+            return;
+        }
+
+        let key = self.account_key_of(to);
+        let has_reached_key =
+            written.readers.iter().any(|other| self.account_key_of(*other) == key);
+        let mut reports = sender.screen.delivered.iter();
+        let was_delivered =
+            reports.any(|report| report.id == message && report.user.as_str() == peer);
+        // A copy of the folder from before the receipt knows nothing of it.
+        if was_delivered && !has_reached_key && sender.restores == 0 {
+            self.violation(from, &format!("sends a delivered message to a new key: {message}"));
+        }
+
+        let is_for_other_key = written.account_keys.get(peer).is_some_and(|old| Some(*old) != key);
+        if sender.preset == Preset::SecurityFirst && is_for_other_key {
+            self.violation(from, &format!("carries a message over to a new key: {message}"));
+        }
+    }
+
     fn check_packet(&mut self, &Posted { from, to, ref packet, .. }: &Posted) {
         let peer = self.user(to);
-        if self.is_blocking(from, peer) {
+        // A thief may have blocked the user, who must learn of his removal.
+        let has_removed_device = self.installs.iter().any(|other| {
+            other.user == self.user(from)
+                && other.owner != Owner::Impostor
+                && other.removed.is_some()
+        });
+        let is_bare_notice =
+            matches!(packet.body, Body::Notice { .. }) && packet.access_key.is_none();
+        if self.is_blocking(from, peer) && !(is_bare_notice && has_removed_device) {
             self.violation(from, &format!("sends an envelope to a blocked user: {peer}"));
         }
         match &packet.body {
@@ -55,6 +92,7 @@ impl World {
                 self.check_peer(from, to, self.now(), shown);
                 self.check_session(from, to, transmission.id, ciphertext.session);
                 self.check_message_key(from, ciphertext);
+                self.installs[from].memory.met.insert(to);
                 if peer == UNKNOWN_SENDER {
                     self.violation(from, "sends a message to a user whom nobody has written to");
                 }
@@ -69,7 +107,7 @@ impl World {
                 }
                 answers.iter().for_each(|answer| self.check_message_key(from, answer))
             }
-            Body::Notice { .. } | Body::Logout => {}
+            Body::Notice { .. } | Body::Logout { .. } => {}
         }
     }
 
@@ -82,6 +120,7 @@ impl World {
         let reader = &self.installs[posted.to];
         let written = self.ledger.message_mut(message);
         written.sent_to.insert(reader.user);
+        written.readers.insert(posted.to);
         for (to, delivery) in &mut written.deliveries {
             delivery.is_attacked |=
                 reader.owner == Owner::Impostor && self.installs[*to].user == reader.user;
@@ -145,10 +184,12 @@ impl World {
             }
             return;
         };
+        let now = self.now();
         if let Some(delivery) = self.ledger.delivery_mut(&posted)
             && received != Received::Duplicate
         {
             delivery.received = Some(received);
+            delivery.received_at = now;
         }
 
         let has_proof =
@@ -181,7 +222,10 @@ impl World {
         // A message of the device that has signed a removal names the new list, which no server can
         // hide then.
         let sender = &self.installs[posted.from];
-        let is_reliable = !sender.has_leaked_key && sender.restores == 0 && !sender.had_wrong_clock;
+        let is_reliable = sender.is_current()
+            && !sender.has_leaked_key
+            && sender.restores == 0
+            && !sender.had_wrong_clock;
         if received == Received::Decrypted && is_reliable {
             let removed = self.select(|install| {
                 install.primary == posted.from

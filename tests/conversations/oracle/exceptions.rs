@@ -10,7 +10,7 @@ use oncekey_types::TimestampMs;
 
 use crate::{
     clock::{DAY, HOUR},
-    ledger::Id,
+    ledger::{Cause, Id, User},
     world::World,
 };
 
@@ -32,9 +32,11 @@ pub(crate) enum Exception {
     Cancelled,
     /// The receiving device was removed or has logged out before it read the message.
     RecipientLeft,
-    /// The sending device was removed before the message was read.
-    SenderRemoved,
-    /// The message needed another transmission, but a logout or a restore had erased it.
+    /// The sending device was removed before the two had exchanged any message, or more than 30
+    /// days before this one arrived.
+    SenderUnknown,
+    /// The message needed another transmission, but its sender was removed, or a logout or a
+    /// restore had erased it.
     SenderLostQueue,
     /// One of the two devices has to be paired again, because a restore has undone half of its
     /// pairing.
@@ -47,6 +49,8 @@ pub(crate) enum Exception {
     Expired,
     /// Its session was lost, and the two devices were not online in turn within a week.
     ForwardSecrecy,
+    /// A device with `SecurityFirst` has accepted a new account key of the recipient since.
+    AccountChanged,
     /// The message went to an impostor's keys.
     Attacked,
     /// A device with `SecurityFirst` says why the message waits. It arrives after the way out.
@@ -64,9 +68,21 @@ impl World {
         let recipient = &self.installs[owed.to];
 
         let has_queue = sender.is_current() && sender.memory.written.contains(&owed.message);
+        let knows_sender = recipient.memory.met.contains(&written.from);
+        let has_left_long_ago =
+            sender.removed.is_some_and(|removed| delivery.received_at.since(removed) >= 30 * DAY);
         let needs_sender = match delivery.received {
-            None | Some(Received::ResendRequested | Received::Held(_)) => true,
+            None | Some(Received::ResendRequested) => true,
+            Some(_) if delivery.has_lost_session => true,
+            Some(Received::Held(_)) if sender.user == recipient.user => sender.removed.is_none(),
+            Some(Received::Held(_)) => !knows_sender,
             Some(Received::Refused(Reason::Blocked)) => true,
+            // A former device is asked for no resend, so the ledger has not seen the session's loss.
+            Some(Received::Refused(Reason::NotListed))
+                if self.has_lost_sessions(written.from) || self.has_lost_sessions(owed.to) =>
+            {
+                true
+            }
             Some(Received::Refused(_)) => {
                 self.ledger.relation(recipient.user, sender.user).may_be_deceived
             }
@@ -80,8 +96,8 @@ impl World {
             Some(Exception::Cancelled)
         } else if !recipient.is_current() {
             Some(Exception::RecipientLeft)
-        } else if sender.removed.is_some() {
-            Some(Exception::SenderRemoved)
+        } else if sender.removed.is_some() && (!knows_sender || has_left_long_ago) {
+            Some(Exception::SenderUnknown)
         } else if !has_queue && needs_sender {
             Some(Exception::SenderLostQueue)
         } else if delivery.first_sent.is_some()
@@ -97,6 +113,8 @@ impl World {
             || self.is_pairing_undone(owed.to) && sender.user == recipient.user
         {
             Some(Exception::PairingUndone)
+        } else if needs_sender && self.has_dropped_for_new_key(written.from, recipient.user) {
+            Some(Exception::AccountChanged)
         } else if delivery.is_attacked {
             Some(Exception::Attacked)
         } else if self.have_missed_each_other(written.from, owed.to, written.at, written.lifetime) {
@@ -106,6 +124,21 @@ impl World {
         } else {
             None
         }
+    }
+
+    fn has_lost_sessions(&self, id: Id) -> bool {
+        let has_cause = |cause| self.ledger.causes.contains(&(self.user(id), cause));
+        has_cause(Cause::LostSessions(id)) || has_cause(Cause::OldFolder(id))
+    }
+
+    /// Whether `id` carries no message over to a new account key, and the key of `peer` has changed
+    /// for its user.
+    fn has_dropped_for_new_key(&self, id: Id, peer: User) -> bool {
+        let has_cause = |cause| self.ledger.causes.contains(&(peer, cause));
+        let relation = self.ledger.relation(self.user(id), peer);
+        !self.installs[id].preset.config().carry_over_messages
+            && !relation.acceptances.is_empty()
+            && (has_cause(Cause::NewAccountKey) || has_cause(Cause::Attack))
     }
 
     /// No backup has the secret of a pairing that is under way.

@@ -1,6 +1,6 @@
 //! Whose keys a device may use.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use oncekey_client::{
     ContactCode, ContactInfo, SafetyNumber, TrustDecision, TrustEventKind, Verification,
@@ -153,6 +153,20 @@ impl World {
     /// The account key that has signed the list on which `id` is.
     fn account_of(&self, id: Id) -> AccountPublic {
         *self.installs[self.installs[id].primary].keys.account().unwrap().public()
+    }
+
+    /// Like [`account_of`](Self::account_of), also for a device that is on no list yet.
+    pub(crate) fn account_key_of(&self, id: Id) -> Option<AccountPublic> {
+        Some(*self.installs[self.installs[id].primary].keys.account()?.public())
+    }
+
+    /// The true account keys of the users whom `id` has pinned, unless it may use false ones.
+    pub(crate) fn pinned_account_keys(&self, id: Id) -> BTreeMap<User, AccountPublic> {
+        let key =
+            |user: &User| Some((*user, self.account_key_of(*self.devices_of(user).first()?)?));
+        let is_true =
+            |user: &&User| !self.ledger.relation(self.user(id), user).has_accepted_false_keys;
+        self.installs[id].memory.pinned.iter().filter(is_true).filter_map(key).collect()
     }
 
     pub(crate) fn check_contact_code(&self, id: Id, code: &ContactCode) {

@@ -1,6 +1,6 @@
 //! Contacts, devices and accounts come to their end, or lie idle.
 
-use oncekey_client::Error;
+use oncekey_client::{Error, Reason};
 
 use super::users;
 use crate::{
@@ -37,6 +37,7 @@ fn note_forgetting(world: &mut World, id: Id, peer: User) {
         users.remove(peer);
     }
     memory.known_removed.retain(|device| !devices.contains(device));
+    memory.met.retain(|device| !devices.contains(device));
     memory.key_changes.remove(peer);
     world.note_lost_sessions(id, peer);
 
@@ -60,6 +61,11 @@ fn has_on_disk(world: &World, id: Id, name: User) -> bool {
 
 pub(super) async fn log_out(world: &mut World, id: Id, other: Id) {
     let Some(device) = users::secondary_device(world, id, other).await else { return };
+    // Its last message may still be in the mailbox when the device is gone.
+    if world.chance(0.5) && world.quiet_user != Some(world.user(device)) {
+        world.talk(device, other).await;
+        world.send(device, &[world.user(other)]).await;
+    }
     world.turn(device).await;
     if world.insist(device, "logs out", async |messenger| messenger.log_out().await).await.is_none()
     {
@@ -106,6 +112,12 @@ pub(super) async fn erase(world: &mut World, id: Id, other: Id) {
     world.ledger.message_mut(&message).deliveries.remove(&new);
     if unsent.iter().all(|recipient| recipient.user.as_str() != user) {
         world.violation(other, "writes to an erased user without a warning");
+    }
+    if unsent
+        .iter()
+        .any(|recipient| recipient.user.as_str() == user && recipient.reason == Reason::NoKeys)
+    {
+        world.violation(other, "does not say that an account is gone");
     }
     world.account(user, Owner::User).await;
     world.pass(MINUTE).await;

@@ -268,7 +268,14 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
         Owner::User | Owner::Thief => None,
     };
     let list = Seq(world.pick(&[1, 1, 1, 1, 1, 1, 1, 99]));
-    let packet = Packet { version: VERSION, list, access_key, pairing_proof: None, body };
+    let packet = Packet {
+        version: VERSION,
+        list,
+        access_key,
+        pairing_proof: None,
+        body,
+        access_key_version: 0,
+    };
     let bytes = forger::seal(&world.installs[from].keys, &world.installs[to].keys, &packet);
     world.carry(Posted { from, to, message: None, packet, bytes });
     Some(())

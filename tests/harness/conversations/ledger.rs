@@ -69,7 +69,7 @@ impl Ledger {
             Item::TrustEvent(event) => {
                 self.cause_of(event.user.as_str(), &event.kind).ok_or_else(false_alarm)?
             }
-            Item::SilentDevice(_) => return Err(false_alarm()),
+            Item::FormerDeviceMessage(_) | Item::SilentDevice(_) => return Err(false_alarm()),
         };
         self.count(device, shown)
     }

@@ -155,6 +155,12 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(());
         }
 
+        // If nobody gets time to object, this token could also reset the account key and then
+        // remove the device. Removing it first frees its id for a reinstalled app.
+        if by.token == Token::AccountKeyReset && self.policy.account_key_reset_wait_ms == 0 {
+            return Ok(());
+        }
+
         check_authentication(account, Authentication::Tokens)?;
         let is_allowed = match by.token {
             Token::Missing => false,

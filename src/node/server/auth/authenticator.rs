@@ -59,7 +59,7 @@ impl Authenticator {
             }
             Auth::BackendsOnly => None,
             Auth::Tokens(settings) => {
-                Some(Box::new(Verifier::start(settings, node.clone(), config.http).await?))
+                Some(Box::new(Verifier::start(settings, node.clone(), config).await?))
             }
         };
 

@@ -51,8 +51,14 @@ impl Backends {
     }
 
     /// Accepts only the keys with these `hashes` from now on, also on open connections.
-    pub(crate) fn replace(&self, hashes: &[KeyHash]) {
+    ///
+    /// It refuses to remove the last key, because a file that is half written looks like that.
+    pub(crate) fn replace(&self, hashes: &[KeyHash]) -> Result<(), &'static str> {
         let mut keys = self.keys.write();
+        if hashes.is_empty() && !keys.is_empty() {
+            return Err("auth.backend_keys is empty; to remove the last key, restart the node");
+        }
+
         for removed in keys.keys().filter(|hash| !hashes.contains(hash)) {
             tracing::info!(key = name(removed), "a backend key was removed");
         }
@@ -64,6 +70,7 @@ impl Backends {
                 Counter::default()
             });
         }
+        Ok(())
     }
 
     /// The name of each key, and the number of requests that it has authenticated.

@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     config::{
-        Http,
+        Config, Http,
         auth::{self, DeviceAuth},
         host,
     },
@@ -58,14 +58,17 @@ pub(crate) struct Verifier {
     me: NodeId,
     pub(super) settings: Box<auth::Tokens>,
     http: Http,
+    /// Whether the user's devices get no time to object to a reset of the account key.
+    resets_at_once: bool,
 }
 
 impl Verifier {
     pub(super) async fn start(
         settings: Box<auth::Tokens>,
         node: Node,
-        http: Http,
+        config: &Config,
     ) -> Result<Self, KeysError> {
+        let http = config.http;
         let callers = RateLimit::new("caller", "the caller has", http.caller_units);
         let budgets = Arc::new(Budgets::new(Arc::clone(&callers), CALLERS_REMEMBERED_MAX));
         let (screening, [replays, address_replays, unknown_signatures]) =
@@ -82,6 +85,7 @@ impl Verifier {
             node,
             settings,
             http,
+            resets_at_once: config.node.policy.account_key_reset_wait_ms == 0,
         })
     }
 
@@ -365,6 +369,8 @@ impl Verifier {
             let (token, bearer) = if bearer.identity.may_erase {
                 head.extensions.insert(Actor::of_token(&bearer.identity, &user));
                 (Token::Operator, bearer)
+            } else if bearer.identity.may_reset_account_key && self.resets_at_once {
+                (Token::AccountKeyReset, self.bearer_of(head, &user).await?)
             } else if self.settings.devices == DeviceAuth::UserToken {
                 (Token::User, self.bearer_of(head, &user).await?)
             } else {

@@ -43,8 +43,8 @@ fn reload(app: &App, file: Option<&ConfigFile>) {
     }
 
     let Some((file, backends)) = file.zip(app.authenticator.backends()) else { return };
-    let reloaded = file.backend_keys().map(|hashes| backends.replace(&hashes));
-    let error = reloaded.err().map(|error| error.to_string());
+    let hashes = file.backend_keys().map_err(|error| error.to_string());
+    let error = hashes.and_then(|hashes| backends.replace(&hashes).map_err(str::to_owned)).err();
 
     let mut last_error = app.backend_keys_error.lock();
     if error.is_some() && error != *last_error {

@@ -151,8 +151,8 @@ settings! {
         /// as one, and so do sixteen with an access key. 0: no limit, and no pool is rationed.
         per_caller_capacity: u32 = 6,
         /// Waiting period of an account key reset, during which the user's other devices can object
-        /// to it.
-        account_key_reset_wait_ms: u64 = 259_200_000,
+        /// to it. 0: a token with the reset scope takes over the account at once.
+        account_key_reset_wait_ms: u64 = 0,
         /// Time after which an inactive device expires: fetches leave it out until it uploads a
         /// prekey again. Choose several times the interval at which your devices rotate their
         /// prekeys. 0: devices do not expire.

@@ -18,7 +18,7 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 use sha2::{Digest as _, Sha256};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
 /// A certificate and its key, in PEM.
@@ -201,6 +201,25 @@ pub(crate) fn revocations(
     contents: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, LoadError> {
     all(path, "revocation list", contents)
+}
+
+/// Fails unless one of the `lists` in `path` is from a CA in `roots` or above the node's `chain`.
+/// Other lists revoke nothing here, so the wrong file would silently undo every revocation.
+pub(super) fn check_issuers(
+    path: &Path,
+    lists: &[CertificateRevocationListDer<'_>],
+    roots: &RootCertStore,
+    chain: &[CertificateDer<'_>],
+) -> Result<(), LoadError> {
+    let mut known = Vec::from_iter(roots.subjects().iter().map(|name| name.as_ref().to_vec()));
+    let own = chain.iter().filter_map(|certificate| X509Certificate::from_der(certificate).ok());
+    known.extend(own.map(|(_, certificate)| certificate.issuer().as_raw().to_vec()));
+
+    let mut parsed = lists.iter().filter_map(|list| CertificateRevocationList::from_der(list).ok());
+    if parsed.any(|(_, list)| known.iter().any(|name| name == list.issuer().as_raw())) {
+        return Ok(());
+    }
+    Err(LoadError::new(path, "has no revocation list from a CA in tls.ca"))
 }
 
 /// Reads the file at `path`, and adds it to `digest`.

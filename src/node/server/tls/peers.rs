@@ -69,7 +69,11 @@ pub(super) fn load(
     let path = &files.authorities;
     let roots = files::authorities(path, &files::read(path, &mut digest)?)?;
     let revoked = match &files.revoked {
-        Some(path) => files::revocations(path, &files::read(path, &mut digest)?)?,
+        Some(path) => {
+            let lists = files::revocations(path, &files::read(path, &mut digest)?)?;
+            files::check_issuers(path, &lists, &roots, &chain)?;
+            lists
+        }
         None => Vec::new(),
     };
     let verifiers = Verifiers::new(roots, revoked, cluster).map_err(|error| {

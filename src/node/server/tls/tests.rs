@@ -292,6 +292,11 @@ async fn a_revoked_certificate_is_refused_and_no_longer_a_proof() {
     assert!(!proofs.iter().any(Proof::holds));
     assert!(connect(&thief, &node).await.1.is_err());
     assert!(connect(&node, &thief).await.0.is_err());
+
+    fs::write(node.dir.path().join("crl.pem"), Ca::new("other").revoke(99)).unwrap();
+    node.certificate().reload();
+    assert!(node.certificate().reload_error().unwrap().contains("no revocation list from a CA"));
+    assert!(connect(&thief, &node).await.1.is_err());
 }
 
 #[tokio::test]

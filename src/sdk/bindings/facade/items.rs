@@ -70,6 +70,12 @@ pub enum Content {
         /// The message and its sender.
         message: Message,
     },
+    /// A message from a device that its user no longer has. A thief may have written it, so show it
+    /// with a warning, and let no bot act on it.
+    FormerDeviceMessage {
+        /// The message, and the user whose device has sent it.
+        unverified: FormerDeviceMessage,
+    },
     /// A user's keys have changed.
     TrustEvent {
         /// The event to show to the user, and to pass to `resolve`.
@@ -132,6 +138,26 @@ pub struct Message {
     /// or the sender's device list is too old. Show a warning, because the servers or a removed
     /// device could have written the message.
     pub is_unconfirmed: bool,
+}
+
+/// A message from a device that was removed, reinstalled or replaced by a new account key, or that
+/// has written it after its logout. Its fields mean the same as those of `Message`.
+#[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
+pub struct FormerDeviceMessage {
+    /// The id that the sender passed to `send`. Do not let it edit or delete an ordinary message.
+    pub id: String,
+    /// 16 random bytes, by which to recognize a duplicate.
+    pub unique_id: Vec<u8>,
+    /// The user whose device it was.
+    pub sender: String,
+    /// The id that the device had. Another device may have it now.
+    pub device: u32,
+    /// Usually only this user.
+    pub to: Vec<String>,
+    /// When the message claims to have been written. A thief can choose any time.
+    pub sent_at: SystemTime,
+    /// The bytes that the sender passed to `send`.
+    pub body: Vec<u8>,
 }
 
 /// A user, or one of the user's devices, for whom the outbox has no envelope of a message.
@@ -223,6 +249,10 @@ impl Item {
             client::Item::Message(message) => {
                 (issue(message.number()), Content::Message { message: message.into() })
             }
+            client::Item::FormerDeviceMessage(message) => {
+                let ticket = issue(message.number());
+                (ticket, Content::FormerDeviceMessage { unverified: message.into() })
+            }
             client::Item::TrustEvent(event) => {
                 let event = TrustEvent::new(&event, tickets);
                 (event.ticket.clone(), Content::TrustEvent { event })
@@ -262,6 +292,20 @@ impl From<client::Message> for Message {
             body: message.body,
             verification: message.verification.into(),
             is_unconfirmed: message.is_unconfirmed,
+        }
+    }
+}
+
+impl From<client::FormerDeviceMessage> for FormerDeviceMessage {
+    fn from(message: client::FormerDeviceMessage) -> Self {
+        Self {
+            id: message.id,
+            unique_id: message.unique_id.into(),
+            sender: message.from.as_str().to_owned(),
+            device: message.device.0,
+            to: message.to.iter().map(|user| user.as_str().to_owned()).collect(),
+            sent_at: time(message.sent_at),
+            body: message.body,
         }
     }
 }

@@ -28,7 +28,7 @@ mod worker;
 
 pub use error::{NetworkError, OncekeyError};
 pub use items::{
-    Cancellation, Content, DeviceInfo, Envelope, Item, Message, Received, SessionInfo,
+    Cancellation, Content, DeviceInfo, Envelope, FormerDeviceMessage, Item, Message, Received, SessionInfo,
     UnconfirmedDelivery, UnsentRecipient,
 };
 pub use messenger::Messenger;

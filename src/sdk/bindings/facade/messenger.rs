@@ -387,11 +387,11 @@ impl Messenger {
         self.worker.run(async |state| Ok(state.messenger.log_out().await?)).await
     }
 
-    /// Gives the user a new account key, with this device as the only device. Use it if the old key
-    /// is lost or compromised. The token needs the scope for a reset.
+    /// Gives the user a new account key, and removes all other devices. Use it after a reinstall,
+    /// or if the old key is lost or compromised. The token needs the scope for a reset.
     ///
-    /// While other devices can still object, it returns the time at which to call it again. It
-    /// returns nothing once the reset is done; a further call starts another reset.
+    /// It returns nothing once the reset is done; a further call starts another reset. If the
+    /// operator lets the other devices object first, it returns the time at which to call it again.
     pub async fn reset_account_key(&self) -> Result<Option<SystemTime>, OncekeyError> {
         self.worker
             .run(async |state| Ok(state.messenger.reset_account_key().await?.map(time)))

@@ -101,6 +101,10 @@ pub struct Options {
     /// without a quorum may have missed the removal of a device.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
     pub require_quorum: Option<bool>,
+    /// Whether a contact's new account key, once it is accepted, gets the messages that were
+    /// waiting or unconfirmed. Otherwise they are reported as undelivered.
+    #[cfg_attr(feature = "uniffi", uniffi(default = None))]
+    pub carry_over_messages: Option<bool>,
     /// How long a user's device list stays trusted while it cannot be refreshed. After that,
     /// messages wait.
     #[cfg_attr(feature = "uniffi", uniffi(default = None))]
@@ -207,6 +211,7 @@ impl Options {
             require_post_quantum: self.require_post_quantum.unwrap_or(preset.require_post_quantum),
             require_log_proof: self.require_log_proof.unwrap_or(preset.require_log_proof),
             require_quorum: self.require_quorum.unwrap_or(preset.require_quorum),
+            carry_over_messages: self.carry_over_messages.unwrap_or(preset.carry_over_messages),
             max_list_age: self.max_list_age.unwrap_or(preset.max_list_age),
             tlog_policy: policy.transpose()?,
             reports,

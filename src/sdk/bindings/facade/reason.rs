@@ -78,6 +78,12 @@ with_conversions! {
         /// The message claims to be from a later version of this library. The claim is not
         /// authenticated.
         NewerVersion,
+        /// The user's account was erased. The message waits, because the user may register again.
+        AccountGone,
+        /// The user's account key has changed since the message was written, and the option
+        /// `carry_over_messages` is off. Send it again, with a new id, if the holder of the new key
+        /// may read it.
+        AccountChanged,
     }
 }
 

@@ -45,6 +45,9 @@ pub struct ContactInfo {
     pub is_unconfirmed: bool,
     /// Whether messages to and from the user are blocked, until `unblock`.
     pub is_blocked: bool,
+    /// Whether an account key of the user was rejected, on any of this user's devices. No message
+    /// passes until `set_account_trust` accepts a key.
+    pub is_rejected: bool,
     /// Whether the servers learn that this device asks about the user.
     pub lookups: Lookups,
 }
@@ -218,6 +221,7 @@ impl From<client::ContactInfo> for ContactInfo {
             verification: contact.verification.map(Into::into),
             is_unconfirmed: contact.is_unconfirmed,
             is_blocked: contact.is_blocked,
+            is_rejected: contact.is_rejected,
             lookups: contact.lookups.into(),
         }
     }

@@ -88,6 +88,8 @@ struct Inner {
     reissue: bool,
     /// Whether the account system allows resets of account keys.
     is_approved: bool,
+    /// Whether a reset takes effect at once, and not after three days.
+    resets_at_once: bool,
     /// Set while the server answers without a quorum.
     as_of: Option<TimestampMs>,
     low_watermark: u32,
@@ -239,6 +241,11 @@ impl FakeServer {
         self.0.lock().is_approved = true;
     }
 
+    /// Gives no device time to object to a reset, as a node does by default.
+    pub(crate) fn reset_at_once(&self) {
+        self.0.lock().resets_at_once = true;
+    }
+
     pub(crate) fn refuse_new_account_keys(&self) {
         self.0.lock().is_approved = false;
     }
@@ -347,15 +354,19 @@ impl Inner {
     }
 
     fn credentials(&self, call: &Call) -> command::Credentials {
-        // A call that came over HTTP has lost its signature.
-        let Credentials::Signature(signer) = &call.credentials else {
-            return command::Credentials::OPERATOR;
+        let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
+        let signer = match &call.credentials {
+            Credentials::Signature(signer) => signer,
+            Credentials::Token if call.method == Method::Delete && self.resets_at_once => {
+                return command::Credentials { signer: None, token };
+            }
+            // A call that came over HTTP has lost its signature.
+            _ => return command::Credentials::OPERATOR,
         };
         let signer = Some(command::Signer {
             device: path::device_of_key_id(signer.key_id()).unwrap().1,
             key: (*signer.public_key().as_bytes()).into(),
         });
-        let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
         command::Credentials { signer, token }
     }
 
@@ -364,7 +375,10 @@ impl Inner {
         self.index += 1;
         let is_stored = !(self.reissue && matches!(command, Command::Fetch(_)));
         let unlimited = BucketPolicy { capacity: 0, refill_ms: 0 };
-        let policy = Policy { per_caller: unlimited, ..Policy::default() };
+        let account_key_reset_wait_ms =
+            if self.resets_at_once { 0 } else { 3 * 24 * 60 * 60 * 1000 };
+        let policy =
+            Policy { per_caller: unlimited, account_key_reset_wait_ms, ..Policy::default() };
         let time = self.now();
         let commands = vec![command];
         let batch = Batch { time, wall: time, policy, version: Default::default(), commands };

@@ -44,8 +44,13 @@ pub struct Config {
     /// other node may have missed the removal of a device. This does not apply to a
     /// [verified](crate::Verification::Verified) user.
     pub require_quorum: bool,
-    /// Repeat a lookup or a fetch with this user's token if the servers refuse or rate limit the
-    /// contact's access key. They then learn who asks about whom, which
+    /// Send a contact's new account key, once it is accepted, the messages that were waiting for
+    /// it, and those of the last week that no device of the contact has confirmed. Otherwise they
+    /// fail with [`Reason::AccountChanged`](crate::Reason::AccountChanged), and the application
+    /// decides whether to send them again. It is set by default.
+    pub carry_over_messages: bool,
+    /// Repeat a lookup or a fetch with this user's token if the servers refuse the contact's
+    /// access key, or rate limit it for long. They then learn who asks about whom, which
     /// [`ContactInfo::lookups`](crate::ContactInfo::lookups) shows. It is set by default.
     ///
     /// Without it, messages to a contact whose key is refused wait with
@@ -72,6 +77,7 @@ impl Config {
             has_log: self.tlog_policy.is_some(),
             require_log_proof: self.require_log_proof,
             require_quorum: self.require_quorum,
+            carry_over_messages: self.carry_over_messages,
             token_fallback: self.token_fallback,
             max_list_age: self.max_list_age,
         }
@@ -90,6 +96,7 @@ impl Default for Config {
             tlog_policy: None,
             require_log_proof: false,
             require_quorum: false,
+            carry_over_messages: true,
             token_fallback: true,
             max_list_age: Duration::from_secs(7 * 24 * 60 * 60),
             clock: Box::new(system_time),

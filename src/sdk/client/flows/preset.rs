@@ -14,6 +14,7 @@ const DAY_S: u64 = 24 * 60 * 60;
 /// | [`require_opk`](Config::require_opk) | no | yes |
 /// | [`require_quorum`](Config::require_quorum) | no | yes |
 /// | [`require_log_proof`](Config::require_log_proof) | no | yes |
+/// | [`carry_over_messages`](Config::carry_over_messages) | yes | no |
 /// | [`token_fallback`](Config::token_fallback) | yes | no |
 /// | [`max_list_age`](Config::max_list_age) | 7 days | 1 hour |
 /// | [`lifetimes`](Config::lifetimes): the signed prekey is rotated after | 7 days | 1 day |
@@ -76,6 +77,7 @@ impl Preset {
                 require_opk: true,
                 require_log_proof: true,
                 require_quorum: true,
+                carry_over_messages: false,
                 token_fallback: false,
                 max_list_age: Duration::from_secs(60 * 60),
                 ..Config::default()

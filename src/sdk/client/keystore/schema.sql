@@ -210,7 +210,9 @@ CREATE TABLE delivery (
     -- Its receipt is overdue, and it waits until the device answers a probe.
     is_suspended  INTEGER NOT NULL DEFAULT 0,
     -- A device of the user has confirmed the message.
-    user_has_it   INTEGER NOT NULL DEFAULT 0
+    user_has_it   INTEGER NOT NULL DEFAULT 0,
+    -- The user's account key has changed since the message was written.
+    predates_key  INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 CREATE INDEX delivery_message ON delivery (message);
@@ -237,7 +239,9 @@ CREATE TABLE outbox (
     device      INTEGER NOT NULL,
     identity    BLOB    NOT NULL,
     -- Null until the application asks for its page.
-    envelope    BLOB
+    envelope    BLOB,
+    -- It announces the removal of a device, and is sent even if its recipient is not trusted.
+    is_removal  INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 CREATE INDEX outbox_delivery ON outbox (delivery);

@@ -2,10 +2,10 @@
 //! [`oncekey_trust::apply`] changes a record, and [`apply`] updates the sessions and the queues to
 //! match in the same transaction.
 //!
-//! **Only devices on the pinned device list are trusted.** The transaction that pins a list ends
-//! the sessions with all devices that are not on it. If the list is that of this device's own user,
-//! the same transaction also withdraws the trust that the removed devices have passed on for
-//! contacts' account keys.
+//! **Only devices on the pinned device list are trusted.** The transaction that pins a list retires
+//! the sessions with all devices that are not on it, so that they can only decrypt. If the list is
+//! that of this device's own user, the same transaction also withdraws the trust that the removed
+//! devices have passed on for contacts' account keys.
 
 use oncekey_trust::{
     BackgroundCheck, Context, DeviceKey, EventFilter, Evidence, Outcome, TrustEvent, TrustRecord,
@@ -48,7 +48,7 @@ impl SqliteKeyStore {
         now: TimestampMs,
     ) -> Result<Outcome> {
         let outcome = self.write(|db| apply(db, me, user, evidence, now))?;
-        if !outcome.ended_sessions.is_empty() {
+        if !outcome.ended_sessions.is_empty() || !outcome.retired_sessions.is_empty() {
             self.truncate_wal();
         }
         Ok(outcome)
@@ -141,6 +141,9 @@ pub(super) fn apply(
 
     for key in &outcome.ended_sessions {
         update_sessions(db, &format!("{END_SESSION} WHERE {WITH_PEER} AND NOT ended"), user, key)?;
+    }
+    for key in &outcome.retired_sessions {
+        retire_sessions(db, user, key, now)?;
     }
     if matches!(evidence, Evidence::Response(..)) && outcome.verdict.is_ok() {
         confirm_sessions(db, record)?;
@@ -243,6 +246,20 @@ fn devices_with_sessions(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>> {
         let key = db.identity_cache.decode(blob(row, 1, "session")?);
         Ok((DeviceId(row.get(0)?), key.ok_or(KeyStoreError::Damaged { record: "session" })?))
     })
+}
+
+/// Retires a messenger's sessions with a former device. The sessions of the handshake-only API have
+/// no ratchet and end at once, because the application could still send with their keys.
+fn retire_sessions(db: Db<'_>, user: &UserId, key: &DeviceKey, now: TimestampMs) -> Result<()> {
+    let sql = format!("{END_SESSION} WHERE {WITH_PEER} AND ratchet_sealed IS NULL AND NOT ended");
+    update_sessions(db, &sql, user, key)?;
+
+    let (device, identity) = key;
+    let sql =
+        format!("UPDATE session SET retired_ms = ?4 WHERE {WITH_PEER} AND retired_ms IS NULL");
+    let values = params![user.as_bytes(), device.0, identity.to_tagged_bytes(), int(now.0)];
+    db.prepare_cached(&sql)?.execute(values)?;
+    Ok(())
 }
 
 fn update_sessions(

@@ -56,6 +56,8 @@ pub enum Received {
 pub enum Item {
     /// A message from a trusted device.
     Message(Message),
+    /// A message from a device that its user no longer has. A thief may have written it.
+    FormerDeviceMessage(FormerDeviceMessage),
     /// A user's keys have changed.
     TrustEvent(TrustEvent),
     /// An envelope has arrived that cannot be decrypted or trusted.
@@ -101,6 +103,33 @@ pub struct Message {
 }
 
 debug_only!(Message { number });
+
+/// A decrypted message from a device that was removed, reinstalled or replaced by a new account
+/// key, or that has written it after its logout.
+///
+/// Usually the user wrote it shortly before giving the device up. But the device may have been
+/// stolen, so **show it with a warning, and let no bot act on it.** It has changed no trust and no
+/// setting. Such messages are read for 30 days after this device has learned of the removal.
+#[derive(Clone)]
+pub struct FormerDeviceMessage {
+    /// See [`Message::id`]. Do not let it edit or delete an ordinary message.
+    pub id: String,
+    /// See [`Message::unique_id`].
+    pub unique_id: [u8; 16],
+    /// The user whose device it was.
+    pub from: UserId,
+    /// The id that the device had. Another device may have it now.
+    pub device: DeviceId,
+    /// See [`Message::to`].
+    pub to: Vec<UserId>,
+    /// When the message claims to have been written. A thief can choose any time.
+    pub sent_at: TimestampMs,
+    /// The bytes that the sender passed to `send`.
+    pub body: Vec<u8>,
+    pub(super) number: InboxId,
+}
+
+debug_only!(FormerDeviceMessage { number });
 
 /// The report of an envelope that could not be read.
 #[derive(Clone)]
@@ -213,11 +242,15 @@ pub struct ContactInfo {
     pub is_unconfirmed: bool,
     /// Whether the user is [blocked](crate::Messenger::block).
     pub is_blocked: bool,
+    /// Whether the user's account key, or a new one, was rejected on any of this user's devices.
+    /// No message passes until [`set_account_trust`](crate::Messenger::set_account_trust) accepts a
+    /// key.
+    pub is_rejected: bool,
     /// Whether this device's requests about the user tell the servers who is asking.
     pub lookups: Lookups,
 }
 
-debug_only!(ContactInfo { verification, is_unconfirmed, is_blocked, lookups });
+debug_only!(ContactInfo { verification, is_unconfirmed, is_blocked, is_rejected, lookups });
 
 impl ContactInfo {
     pub(super) fn of(record: &TrustRecord) -> Self {
@@ -226,6 +259,7 @@ impl ContactInfo {
             verification: record.verification().filter(|_| record.is_known()),
             is_unconfirmed: record.is_known() && record.is_unconfirmed(),
             is_blocked: record.is_blocked(),
+            is_rejected: record.has_rejection(),
             lookups: record.lookup_mode(),
         }
     }
@@ -276,7 +310,7 @@ macro_rules! numbered {
     )*};
 }
 
-numbered!(Envelope, Message, Unreadable, Delivered, Undelivered, SilentDevice);
+numbered!(Envelope, Message, FormerDeviceMessage, Unreadable, Delivered, Undelivered, SilentDevice);
 
 impl Item {
     /// The position in the inbox. All trust events have position 0, which precedes the first entry.
@@ -284,6 +318,7 @@ impl Item {
         match self {
             Self::TrustEvent(_) => InboxId(0),
             Self::Message(Message { number, .. })
+            | Self::FormerDeviceMessage(FormerDeviceMessage { number, .. })
             | Self::Unreadable(Unreadable { number, .. })
             | Self::Delivered(Delivered { number, .. })
             | Self::Undelivered(Undelivered { number, .. })
@@ -304,6 +339,12 @@ impl fmt::Display for Item {
                 let quote = if message.from.as_str().contains(':') { "\"" } else { "" };
                 write!(f, "{quote}{}{quote}: ", Escaped(message.from.as_str()))?;
                 Escaped(&String::from_utf8_lossy(&message.body)).fmt(f)
+            }
+
+            Self::FormerDeviceMessage(FormerDeviceMessage { from, body, .. }) => {
+                let from = Escaped(from.as_str());
+                let body = String::from_utf8_lossy(body);
+                write!(f, "[from a device that {from} no longer has] {}", Escaped(&body))
             }
 
             Self::TrustEvent(event) => event.fmt(f),

@@ -19,8 +19,9 @@ mod steps;
 pub use api::Messenger;
 pub use error::Error;
 pub use items::{
-    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, Item, Message, Received,
-    SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered, Unreadable, UnsentRecipient,
+    Cancellation, ContactInfo, Delivered, DeviceInfo, Envelope, FormerDeviceMessage, Item, Message,
+    Received, SessionInfo, SilentDevice, UnconfirmedDelivery, Undelivered, Unreadable,
+    UnsentRecipient,
 };
 
 #[cfg(test)]

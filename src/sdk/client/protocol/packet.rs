@@ -14,11 +14,12 @@
 use std::time::Duration;
 
 use oncekey_trust::{
-    Statements,
-    protocol::{PairingProof, SessionId, SharedAccessKey},
+    MessageDigest, Statements,
+    protocol::{PairingProof, SessionId, SharedAccessKey, encoding::encode},
 };
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 /// The associated data of a messenger's handshakes, which keeps them apart from those of other
 /// applications.
@@ -62,9 +63,7 @@ pub(crate) struct Packet {
     /// For a device that the sender has paired, the [proof](super::PairingCode) of the account key.
     pub(crate) pairing_proof: Option<PairingProof>,
     pub(crate) body: Body,
-    /// The version under which the servers have `access_key`. The format makes this field optional,
-    /// and independent implementations omit it.
-    #[serde(deserialize_with = "zero_if_absent")]
+    /// The version under which the servers have `access_key`.
     pub(crate) access_key_version: u64,
 }
 
@@ -73,10 +72,6 @@ impl Packet {
         let key = self.access_key?;
         Some(SharedAccessKey { key, list: self.list, version: self.access_key_version })
     }
-}
-
-fn zero_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    u64::deserialize(deserializer).or(Ok(0))
 }
 
 #[derive(Serialize, Deserialize)]
@@ -98,7 +93,10 @@ pub(crate) enum Body {
     },
     /// The sender has logged out. This gets no reply, and counts only while the sender is not
     /// registered on the servers.
-    Logout,
+    Logout {
+        /// The [digests](Payload::digest) of the messages that the recipient has not confirmed.
+        messages: Vec<MessageDigest>,
+    },
 }
 
 /// A message of the Double Ratchet.
@@ -150,6 +148,13 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
+    /// Identifies what the sender has written, whichever transmission brings it.
+    pub(crate) fn digest(&self) -> MessageDigest {
+        let written = encode(&(self.id, &self.content, &self.sync, self.sent_at));
+        let hash: [u8; 32] = Sha256::digest(&*written).into();
+        std::array::from_fn(|index| hash[index])
+    }
+
     /// Returns a copy without the sync message, for a recipient, who must not learn of the other
     /// recipients.
     pub(crate) fn without_sync(&self) -> Self {

@@ -2,7 +2,7 @@
 //! validates them again.
 
 use oncekey_types::{ByteString, UserId, key::DeviceList as WireList};
-use oncekey_x3dh::keys::AccountPublic;
+use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
 use serde::{
     Deserialize as _, Deserializer, Serialize, Serializer,
     de::{DeserializeOwned, Error as _},
@@ -46,6 +46,18 @@ impl Validated for AccountPublic {
 
     fn from_raw(raw: Self::Raw) -> Option<Self> {
         Self::from_bytes(&raw).ok()
+    }
+}
+
+impl Validated for IdentityPublic {
+    type Raw = ByteString;
+
+    fn to_raw(&self) -> Self::Raw {
+        self.to_tagged_bytes().to_vec().into()
+    }
+
+    fn from_raw(raw: Self::Raw) -> Option<Self> {
+        Self::from_tagged_bytes(&raw.0).ok()
     }
 }
 

@@ -34,7 +34,7 @@ pub enum Reason {
     Undecided,
     /// The servers have no usable keys of the device, or of any device of a known user. The device
     /// may be newly paired, logged out, offline for months, or out of the one-time prekeys that
-    /// `Config::require_opk` requires. Or the account was erased.
+    /// `Config::require_opk` requires.
     #[error("the recipient has no usable keys on the servers, and must log in or come online")]
     NoKeys,
     /// The user has rotated the access key or no longer exists, and `Config::token_fallback` is
@@ -78,6 +78,15 @@ pub enum Reason {
     /// The message claims a format of a later version of this library. Anybody can make that claim.
     #[error("the message is damaged, or needs a newer version of the application")]
     NewerVersion,
+    /// The servers no longer have the account of a known user: it was erased, or an operator has
+    /// removed all its devices. The message waits, because the user may register again.
+    #[error("the recipient's account no longer exists; the message waits in case it comes back")]
+    AccountGone,
+    /// The user's account key has changed since the message was written, and
+    /// `Config::carry_over_messages` is off. Send it again, with a new id, if the holder of the new
+    /// key may read it.
+    #[error("the recipient's keys have changed since the message was written")]
+    AccountChanged,
 }
 
 impl Reason {
@@ -86,7 +95,7 @@ impl Reason {
     /// soon.
     #[doc(hidden)]
     pub fn longest_pause(self, waited: Duration) -> Duration {
-        let is_gone = matches!(self, Self::NoKeys | Self::AccessKeyRefused);
+        let is_gone = matches!(self, Self::NoKeys | Self::AccountGone | Self::AccessKeyRefused);
         if is_gone && waited >= DAY { DAY } else { HOUR }
     }
 
@@ -98,6 +107,7 @@ impl Reason {
                 | Self::Unconfirmed
                 | Self::Undecided
                 | Self::NoKeys
+                | Self::AccountGone
                 | Self::AccessKeyRefused
                 | Self::AwaitingOwnDevice
         )

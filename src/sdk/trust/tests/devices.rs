@@ -78,20 +78,21 @@ fn logout() {
 
         // Neither the device's word nor that of the servers is enough.
         let mut alice = Scene::pinned(&bob);
-        alice.apply(Evidence::Logout(&device)).unwrap();
+        alice.apply(Evidence::Logout(&device, &[])).unwrap();
         assert_eq!(alice.check(&device), Ok(()));
         alice.answer(bob.shown()).unwrap();
         alice.answer(without_device).unwrap();
         assert_eq!(alice.check(&device), Err(Reason::NoKeys));
         assert_eq!(alice.events(), NO_EVENTS);
 
-        alice.apply(Evidence::Logout(&device)).unwrap();
+        alice.apply(Evidence::Logout(&device, &[[1; 16]])).unwrap();
         assert_eq!(alice.events(), [format!("-{id}")]);
         assert_eq!([alice.check(&device), alice.read(&device)], [Err(reason), Ok(())]);
         alice.acknowledge();
         alice.pass(61 * MINUTE);
         alice.answer(bob.without_quorum()).unwrap();
-        assert_eq!(alice.read(&device), Err(reason));
+        let is_later = |digest| alice.gate().is_after_logout(device.device, || [digest; 16]);
+        assert_eq!((alice.read(&device), is_later(1), is_later(2)), (Ok(()), false, true));
 
         alice.apply(Evidence::Restored).unwrap();
         alice.answer(bob.shown()).unwrap();
@@ -195,7 +196,7 @@ fn own_device_removed() {
         alice.change(&ListChange::Add(Box::new(laptop.me.listed(laptop.now))));
         let mut own = Scene::pinned(&alice);
         if has_logged_out {
-            own.apply(Evidence::Logout(&alice.peer(2))).unwrap();
+            own.apply(Evidence::Logout(&alice.peer(2), &[])).unwrap();
         }
         alice.add(2);
         let after = &Scene::pinned(&alice).record;

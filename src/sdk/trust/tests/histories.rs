@@ -37,7 +37,7 @@ fn a_missed_removal_does_not_pass_for_a_logout() {
     let mut alice = Account::new("alice");
     alice.change(&ListChange::Add(Box::new(thief.me.listed(thief.now))));
     let mut own = Scene::pinned(&alice);
-    own.apply(Evidence::Logout(&alice.peer(2))).unwrap();
+    own.apply(Evidence::Logout(&alice.peer(2), &[])).unwrap();
     alice.remove(2);
     alice.add(2);
 
@@ -140,4 +140,17 @@ fn a_stale_replica_reports_no_removal_to_a_device_that_is_being_paired() {
 
     laptop.answer(stale).ok();
     assert_eq!(laptop.events(), NO_EVENTS);
+}
+
+#[test]
+fn days_without_any_reply_raise_no_warning_about_the_log() {
+    for (failure, warnings) in [(LookupFailure::NoReply, 0), (LookupFailure::Unavailable, 1)] {
+        let bob = Account::new("bob");
+        let mut alice = Scene::named("bob");
+        alice.policy.has_log = true;
+        alice.answer(bob.shown()).unwrap();
+        alice.pass(3 * 24 * 60 * MINUTE);
+        alice.fail(failure);
+        assert_eq!(alice.events().len(), warnings);
+    }
 }

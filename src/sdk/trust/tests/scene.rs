@@ -191,6 +191,7 @@ impl Scene {
                 has_log: false,
                 require_log_proof: false,
                 require_quorum: false,
+                carry_over_messages: true,
                 token_fallback: true,
                 max_list_age: 7 * DAY,
             },
@@ -229,6 +230,7 @@ impl Scene {
         let context = Context { now: self.now, me: self.me.public(), sessions: &self.sessions };
         let outcome = apply(self.record.clone(), evidence, &context);
         self.sessions.retain(|key| !outcome.ended_sessions.contains(key));
+        self.sessions.retain(|key| !outcome.retired_sessions.contains(key));
         self.has_woken = outcome.record.may_release(&self.record);
         self.record =
             serde_json::from_slice(&serde_json::to_vec(&outcome.record).unwrap()).unwrap();

@@ -167,8 +167,10 @@ fn no_keys() {
             drop(alice.answer(bob.without_list()))
         }];
     for deny in denials {
-        let rows =
-            [(Scene::pinned(&bob), Reason::NoKeys), (Scene::named("bob"), Reason::UnknownUser)];
+        let rows = [
+            (Scene::pinned(&bob), Reason::AccountGone),
+            (Scene::named("bob"), Reason::UnknownUser),
+        ];
         for (mut alice, reason) in rows {
             deny(&mut alice);
             assert_eq!(alice.gate().check_user(Traffic::Payload), Err(reason));

@@ -67,7 +67,9 @@ impl Transition<'_> {
             _ if is_overtaken => {}
             Ok(()) if shown.has_quorum => self.mark_current(shown, claim.began),
             Ok(()) => self.mark_current_without_quorum(shown, claim.began, policy),
-            Err(Refusal::List(DeviceListRefused::Disappeared)) => self.note_no_devices(claim.began),
+            Err(Refusal::List(DeviceListRefused::Disappeared)) => {
+                self.note_account_gone(claim.began)
+            }
             Err(Refusal::List(DeviceListRefused::Behind { .. })) if !shown.has_quorum => {
                 self.note_failure(Reason::Unavailable);
             }
@@ -88,18 +90,20 @@ impl Transition<'_> {
             return;
         }
 
-        // If we are waiting for a proof from the log, a failed lookup counts as a response without
-        // one. Otherwise servers could avoid the warning about a missing proof by not answering.
+        // If we are waiting for a proof from the log, an error counts as a response without one.
+        // Otherwise servers could avoid the warning about a missing proof by refusing the lookup.
+        // No reply at all does not count, because the servers are not to blame if we are offline.
         let is_own_proof_due = self.record.is_own && !self.record.is_in_log(self.context.now);
-        if self.record.log.awaits_proof() || is_own_proof_due {
+        let awaits_proof = self.record.log.awaits_proof() || is_own_proof_due;
+        if awaits_proof && failure != LookupFailure::NoReply {
             self.note_unconfirmed(policy);
         }
 
         match failure {
-            LookupFailure::UnknownUser => self.note_no_devices(began),
+            LookupFailure::UnknownUser => self.note_account_gone(began),
             LookupFailure::AccessKeyRefused => self.note_failure(Reason::AccessKeyRefused),
             // An outage does not overwrite the reason of an earlier failure.
-            LookupFailure::Unavailable => {
+            LookupFailure::NoReply | LookupFailure::Unavailable => {
                 self.note_failure(self.record.failure().unwrap_or(Reason::Unavailable));
             }
         }
@@ -325,11 +329,13 @@ impl Transition<'_> {
         self.record.failure = None;
         let pin = &mut self.record.pin;
         pin.checked = Some(began);
+        pin.is_account_gone = false;
         pin.registered = shown.registered();
 
         // Forget a device's announcement of its logout if a later lookup still shows the device as
         // registered. Either the device was restored from a backup, or the announcement was forged.
-        pin.logouts.retain(|device, arrived| *arrived > began || !pin.registered.contains(device));
+        pin.logouts
+            .retain(|device, logout| logout.arrived > began || !pin.registered.contains(device));
 
         // We may know of a newer list than the servers show: from an envelope of the user's devices
         // (`announced_list`), or from a contact code or the local user's devices (`newest_list`).
@@ -371,8 +377,9 @@ impl Transition<'_> {
         self.note_failure(Reason::Unavailable);
     }
 
-    /// Records that the user had no registered device when the lookup `began`.
-    fn note_no_devices(&mut self, began: TimestampMs) {
+    /// Records that the user had no account, and so no registered device, when the lookup `began`.
+    fn note_account_gone(&mut self, began: TimestampMs) {
+        self.record.pin.is_account_gone = true;
         self.record.pin.checked = Some(began);
         self.record.pin.registered.clear();
         self.record.failure = None;

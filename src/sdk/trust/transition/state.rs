@@ -11,8 +11,8 @@
 //! * There are no events about a sender whom the application has never seen.
 //!
 //! No trust in a device outlasts its removal from the pinned list. The transition that pins a list
-//! returns the sessions with devices that are not on it, and the key store ends them in the same
-//! transaction. If the list is the local user's, that transaction also applies
+//! returns the sessions with devices that are not on it, and the key store retires or ends them in
+//! the same transaction. If the list is the local user's, that transaction also applies
 //! [`Evidence::OwnDevices`] to the contacts, which withdraws the account keys that removed devices
 //! have vouched for.
 
@@ -22,7 +22,8 @@ use oncekey_x3dh::keys::AccountPublic;
 use crate::{
     events::{Cause, EventFilter},
     evidence::{Context, Evidence, Outcome, Refusal},
-    protocol::PinnedDeviceList,
+    former::{Departure, FormerDevice},
+    protocol::{PeerDevice, PinnedDeviceList},
     record::{DeviceKey, Pin, TrustRecord},
     statements::{Basis, Choice, ListPosition, Register, Vouches},
 };
@@ -32,13 +33,20 @@ pub(super) struct Transition<'a> {
     pub(super) context: &'a Context<'a>,
     before: TrustRecord,
     ended_sessions: Vec<DeviceKey>,
+    retired_sessions: Vec<DeviceKey>,
 }
 
 impl<'a> Transition<'a> {
     pub(super) fn new(mut record: TrustRecord, context: &'a Context<'a>) -> Self {
         record.is_own = record.user == *context.me.user;
         record.is_known |= record.is_own;
-        Self { before: record.clone(), record, context, ended_sessions: Vec::new() }
+        Self {
+            before: record.clone(),
+            record,
+            context,
+            ended_sessions: Vec::new(),
+            retired_sessions: Vec::new(),
+        }
     }
 
     /// The public account key, if this is the local user's record and this device holds the private
@@ -117,13 +125,20 @@ impl<'a> Transition<'a> {
     /// Applies `change` to the vouches. If that changes the account key in use, this also drops the
     /// pinned list and the other state that depended on the former key.
     pub(super) fn change_vouches(&mut self, change: impl FnOnce(&mut Vouches)) {
-        let record = &mut self.record;
-        let former = record.account();
-        change(&mut record.vouches);
-        if record.account() == former {
+        let former = self.record.account();
+        change(&mut self.record.vouches);
+        if self.record.account() == former {
             return;
         }
 
+        // The devices of a rejected key were never the user's.
+        if !self.before.is_account_rejected() {
+            for peer in self.record.devices() {
+                self.note_departure(&peer, Departure::AwaitsList);
+            }
+        }
+
+        let record = &mut self.record;
         record.pin = Pin::default();
         record.failure = None;
         if former.is_none() {
@@ -140,17 +155,58 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Pins a list of the account key in use, and ends the sessions with devices that are not on
-    /// it.
-    pub(super) fn pin_list(&mut self, list: &PinnedDeviceList, epoch: Epoch) {
-        let is_unlisted = |(device, identity): &&DeviceKey| !list.has(*device, identity);
-        self.ended_sessions.extend(self.context.sessions.iter().filter(is_unlisted));
+    /// Remembers a device that leaves the list, unless the application has never relied on it.
+    fn note_departure(&mut self, peer: &PeerDevice, departure: Departure) {
+        if !self.record.is_known {
+            return;
+        }
 
+        let PeerDevice { device, identity, .. } = *peer;
+        let all = &mut self.record.former_devices;
+        all.push(FormerDevice { device, identity, departure, noticed: self.context.now });
+        if all.len() > limits::DEVICES_PER_USER_MAX {
+            all.remove(0);
+        }
+    }
+
+    /// Updates the former devices and the sessions for a `list` that is about to be pinned.
+    ///
+    /// The sessions with a former device are retired, so that its last messages can be read. They
+    /// end if it is listed again, because it begins new ones when it is paired.
+    fn update_former_devices(&mut self, list: &PinnedDeviceList) {
         for peer in self.record.devices() {
             if !list.has(peer.device, &peer.identity) {
                 self.record.pin.logouts.remove(&peer.device);
+                self.note_departure(&peer, Departure::Removed(list.seq()));
             }
         }
+
+        let former_devices = &mut self.record.former_devices;
+        let is_listed = |former: &mut FormerDevice| list.has(former.device, &former.identity);
+        let returning = former_devices.extract_if(.., is_listed);
+        let returning = returning.filter(|former| former.departure != Departure::AwaitsList);
+        self.ended_sessions.extend(returning.map(|former| (former.device, former.identity)));
+
+        for former in former_devices.iter_mut() {
+            if former.departure == Departure::AwaitsList {
+                former.departure = Departure::KeyReplaced(list.seq());
+            }
+        }
+
+        let sessions = self.context.sessions.iter();
+        for key in sessions.filter(|(device, identity)| !list.has(*device, identity)) {
+            if former_devices.iter().any(|former| (former.device, former.identity) == *key) {
+                self.retired_sessions.push(*key);
+            } else {
+                self.ended_sessions.push(*key);
+            }
+        }
+    }
+
+    /// Pins a list of the account key in use. Nothing is sent any more in the sessions with devices
+    /// that are not on it.
+    pub(super) fn pin_list(&mut self, list: &PinnedDeviceList, epoch: Epoch) {
+        self.update_former_devices(list);
         self.record.pin.list = Some(list.clone());
         self.record.pin.epoch = epoch;
         self.note_list(*list.account(), list.seq());
@@ -186,7 +242,8 @@ impl<'a> Transition<'a> {
             self.report_devices();
         }
         self.reconcile_events();
-        Outcome { record: self.record, ended_sessions: self.ended_sessions, verdict }
+        let Self { record, ended_sessions, retired_sessions, .. } = self;
+        Outcome { record, ended_sessions, retired_sessions, verdict }
     }
 
     /// Whether this transition has changed anything that the local user's other devices should be
@@ -265,6 +322,8 @@ impl<'a> Transition<'a> {
         record.events.delete(|cause| match cause {
             _ if !record.is_known => true,
             Cause::Offer(_) => question.is_none(),
+            // The reset has taken effect, so it is too late to object.
+            Cause::Reset(_) => question.is_some(),
             Cause::TwoKeys => !has_two_keys && !record.is_own,
             Cause::OlderList { .. } => is_current,
             Cause::NoProof => record.log.unconfirmed_since.is_none(),

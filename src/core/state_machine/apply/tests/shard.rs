@@ -57,7 +57,11 @@ pub(super) struct Shard {
 impl Shard {
     pub(super) fn new() -> Self {
         let off = BucketPolicy { capacity: 0, refill_ms: 0 };
-        let policy = Policy { per_caller: off, ..Policy::default() };
+        let policy = Policy {
+            per_caller: off,
+            account_key_reset_wait_ms: 3 * 24 * 60 * 60 * 1000,
+            ..Policy::default()
+        };
         let state = MemoryState::default();
         let idempotency_index = IdempotencyIndex::default();
         Self {

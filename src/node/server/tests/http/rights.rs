@@ -14,6 +14,11 @@ fn impostor(user: &str, id: u32) -> Device {
     device
 }
 
+/// A world whose operator gives devices time to object to a reset of the account key.
+async fn with_waiting_period() -> World {
+    World::with(3, |config| config.node.policy.account_key_reset_wait_ms = 60 * 60 * 1000).await
+}
+
 async fn register(world: &World, device: &mut Device) {
     let token = world.issuer.token(device.user.as_str());
     world.node.ok(device.register(0).signed(device).bearer(&token)).await;
@@ -21,7 +26,7 @@ async fn register(world: &World, device: &mut Device) {
 
 #[tokio::test]
 async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one() {
-    let world = World::new().await;
+    let world = with_waiting_period().await;
     let node = &world.node;
     let lost = &world.bob;
     let bobs = world.issuer.token("bob");
@@ -63,6 +68,17 @@ async fn a_listed_device_objects_to_a_thief_who_has_taken_the_id_of_a_lost_one()
 }
 
 #[tokio::test]
+async fn a_token_for_a_reset_removes_a_device_only_if_nobody_may_object() {
+    for (world, removes) in [(World::new().await, true), (with_waiting_period().await, false)] {
+        let approved = world
+            .issuer
+            .token_with("bob", |_, claims| claims["scope"] = "oncekey:reset-account-key".into());
+        let reply = world.node.send(world.bob.unlink().bearer(&approved)).await;
+        assert_eq!(reply.status < 300, removes, "{reply:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
     let mut world = World::new().await;
     let first = world.issuer.device_token("bob", 1);
@@ -91,7 +107,7 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
 
 #[tokio::test]
 async fn only_a_signing_device_itself_sees_its_ids_and_a_pending_reset() {
-    let world = World::new().await;
+    let world = with_waiting_period().await;
     let World { node, issuer, bob } = &world;
     let (list, hash) = bob.first_device_list();
     let put = |list| Request::json("PUT", path::device_list(&bob.user), &list);

@@ -60,7 +60,7 @@ async fn sync(chat: &Messenger) -> Result<Duration> {
     if let Err(Error::NotPaired) = next {
         say(format!("Type at your first device: /add {}", chat.pairing_code().await?));
     }
-    Ok(next.unwrap_or(Duration::from_secs(5)))
+    Ok(next.unwrap_or(Duration::from_secs(60)))
 }
 
 /// Runs the chat until the input ends or the user logs out. Each round receives envelopes, runs the

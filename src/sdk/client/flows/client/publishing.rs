@@ -179,14 +179,14 @@ impl Client {
     }
 
     /// Replaces the user's account key after it was lost or has leaked. This device is
-    /// [published](Self::publish), becomes the only one on the list, and erases the old key if it
-    /// has it. The token must have the scope for a reset. Every peer is asked whether to trust the
-    /// new key.
+    /// [published](Self::publish), becomes the user's only one, and erases the old key if it has
+    /// it. The token must have the scope for a reset. Every peer is asked whether to trust the new
+    /// key.
     ///
-    /// If other devices of the user are registered, they get some time to object by
-    /// [removing](Self::remove_device) this device. The call then returns the time at which that
-    /// period ends; call it again at that time. It returns `None` when the reset is complete, and a
-    /// further call would begin another reset.
+    /// It returns `None` when the reset is complete, and a further call would begin another reset.
+    /// If the operator gives the user's other devices time to object by
+    /// [removing](Self::remove_device) this device, it returns the time at which that period ends;
+    /// call it again then.
     ///
     /// # Errors
     ///

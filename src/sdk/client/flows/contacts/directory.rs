@@ -120,8 +120,8 @@ impl<'a> Directory<'a> {
     /// the first response, together with the lookup that got it.
     ///
     /// A refused access key is recorded at once, so that it is not sent again even if the caller
-    /// stops waiting. We also fall back to the token if the key is rate-limited: all holders of a
-    /// key share its limit, and one of them must not be able to lock the others out. An outage
+    /// stops waiting. We also fall back to the token if the key stays rate-limited: all holders of
+    /// a key share its limit, and one of them must not be able to lock the others out. An outage
     /// never causes a fallback.
     pub(in crate::flows) async fn call<R: DeserializeOwned + Send>(
         self,
@@ -167,6 +167,7 @@ impl<'a> Directory<'a> {
             ListError::Call(error) if is_refused_with(error, &no_such_user) => {
                 LookupFailure::UnknownUser
             }
+            ListError::Call(error) if !error.has_reply() => LookupFailure::NoReply,
             _ => LookupFailure::Unavailable,
         };
 

@@ -3,8 +3,8 @@
 //! A device is *listed* if it is on the device list that the account key has signed, which makes
 //! peers trust it. It is *registered* if the servers have its keys. Revoking a device undoes both.
 //!
-//! A reset of the account key waits for a while, during which any other device of the user can
-//! *object* by removing the registration of the device that asked for it.
+//! The operator can make a reset of the account key wait for a while, during which any other device
+//! of the user can *object* by removing the registration of the device that asked for it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -47,6 +47,7 @@ impl Publisher {
         one_time_prekeys: usize,
     ) -> Result<Option<TimestampMs>, WriteError> {
         let writer = self.writer().await?;
+        reset::free_device_id(&self.core).await?;
         registration::publish(&writer, one_time_prekeys, Listing::Unchanged).await?;
         reset::advance(&self.core).await
     }

@@ -12,7 +12,7 @@ use oncekey_api::{
     Code, path,
     user::{DeviceListPut, User},
 };
-use oncekey_http::{Call, CallError, Method};
+use oncekey_http::{Call, CallError, Credentials, Method};
 use oncekey_trust::protocol::{DeviceListRefused, PinnedDeviceList};
 use oncekey_types::{DeviceId, Epoch, Seq, TimestampMs};
 
@@ -187,6 +187,17 @@ pub(super) async fn remove_registration(core: &Core, device: DeviceId) -> Result
         Err(error) if !is_unregistered(&error) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// Removes the installation that has this device's id. It has other keys, so the request has only
+/// the token.
+pub(super) async fn remove_earlier_installation(core: &Core) -> Result<(), CallError> {
+    let remove = |time| {
+        let path = path::remove_device(core.user(), core.address().device(), time);
+        Call::new(Method::Delete, path, Bytes::new(), Credentials::Token)
+    };
+    let corrected = [Code::ClockSkew, Code::StaleWrite];
+    call_with_time(core, core.servers_time(), &corrected, remove).await.map(drop)
 }
 
 /// Sends the `call` for a write at this `time`. If the servers refuse it with one of the codes in

@@ -7,11 +7,12 @@
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::keys::KeyCounts;
+use oncekey_http::CallError;
 use oncekey_trust::protocol::{ListChange, PinnedDeviceList};
 use oncekey_types::{TimestampMs, limits};
 use oncekey_x3dh::keys::AccountKeyPair;
 
-use super::{WriteError, own_list};
+use super::{WriteError, own_list, status};
 use crate::{
     flows::{Core, ListError, os_random},
     keystore::KeyStoreError,
@@ -20,6 +21,19 @@ use crate::{
 /// A reset can take effect without its caller learning of it, for example if the reply is lost. For
 /// this long afterwards, the next call counts as a retry and does not begin another reset.
 const RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Removes an earlier installation under this device's id, such as the one on the lost phone. The
+/// servers refuse that if it must be able to object, or if the token lacks the scope for a reset.
+pub(super) async fn free_device_id(core: &Core) -> Result<(), WriteError> {
+    if !status::is_replaced(core).await? {
+        return Ok(());
+    }
+
+    match own_list::remove_earlier_installation(core).await {
+        Err(CallError::Refused { .. }) => Err(WriteError::Replaced),
+        removed => Ok(removed?),
+    }
+}
 
 /// Begins or continues a reset. Returns `None` if it is complete, and otherwise the end of the
 /// waiting period in which the user's other devices can cancel it.
@@ -45,8 +59,22 @@ pub(super) async fn advance(core: &Core) -> Result<Option<TimestampMs>, WriteErr
         finish(core, next, list).await?;
     }
 
+    remove_unlisted_devices(core).await?;
     core.run_on_store(|store| store.forget_reset()).await?;
     Ok(None)
+}
+
+/// Removes the devices of the old account key from the servers. Those that the user still has
+/// register again when they are paired.
+async fn remove_unlisted_devices(core: &Core) -> Result<(), WriteError> {
+    let Some(user) = status::unchecked_own_user(core).await? else { return Ok(()) };
+    let Some(list) = own_list::pinned(core).await? else { return Ok(()) };
+    for shown in &user.devices {
+        if !list.has_on_wire(shown.device, &shown.identity_key) {
+            own_list::remove_registration(core, shown.device).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Finishes a reset that the servers have accepted, but whose call ended before it could store

@@ -230,6 +230,7 @@ async fn a_user_who_lost_the_account_key_resets_it_and_everybody_is_asked() {
         device.resolve(&only_event(device), TrustDecision::Accept).unwrap();
     }
     phone.add_paired(&laptop.pairing_code()).await.unwrap();
+    laptop.publish(5).await.unwrap();
     let fetched = fetch(&alice, "bob").await.unwrap();
     let usable =
         fetched.bundles.iter().filter(|device| device.bundle.is_ok()).map(|device| device.device.0);

@@ -89,7 +89,7 @@ impl Tx<'_> {
 
 fn is_about(entry: &Entry, forgotten: &UserId) -> bool {
     match entry {
-        Entry::Message { from, to, .. } => {
+        Entry::Message { from, to, .. } | Entry::FormerDeviceMessage { from, to, .. } => {
             from == forgotten || to == std::slice::from_ref(forgotten)
         }
         Entry::Unreadable { from, .. } => from.as_ref().is_some_and(|(user, _)| user == forgotten),

@@ -98,6 +98,14 @@ pub(crate) enum Entry {
         device: DeviceId,
         id: MessageId,
     },
+    /// A message from a device that its user no longer had when it was decrypted.
+    FormerDeviceMessage {
+        from: UserId,
+        device: DeviceId,
+        to: Vec<UserId>,
+        transmission: Transmission,
+        content: Content,
+    },
 }
 
 impl Arrival {

@@ -22,6 +22,8 @@ pub(crate) struct Queued {
     pub(crate) delivery: Option<Delivery>,
     /// None until the delivery is encrypted.
     pub(crate) envelope: Option<Vec<u8>>,
+    /// Whether it was queued by [`Tx::queue_removal_notice`].
+    pub(crate) is_removal_notice: bool,
 }
 
 impl Tx<'_> {
@@ -50,6 +52,14 @@ impl Tx<'_> {
         self.run(sql, params![to.user.as_str(), to.device.0, key, envelope]).map(drop)
     }
 
+    /// Queues the notice that one of this user's devices was removed, for a device that is sent
+    /// nothing else.
+    pub(crate) fn queue_removal_notice(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
+        self.queue_reply(to, envelope)?;
+        let sql = "UPDATE outbox SET is_removal = 1 WHERE number = ?1";
+        self.run(sql, [self.0.last_insert_rowid()]).map(drop)
+    }
+
     /// The entry that follows the one with the number `after`, or the first.
     pub(crate) fn next_queued(self, after: Option<OutboxId>) -> Result<Option<Queued>> {
         let sql = "SELECT * FROM outbox WHERE number > ?1 ORDER BY number LIMIT 1";
@@ -68,6 +78,7 @@ impl Tx<'_> {
                 to,
                 delivery,
                 envelope: row.get("envelope")?,
+                is_removal_notice: row.get("is_removal")?,
             })
         })
     }

@@ -82,6 +82,8 @@ pub(crate) struct Delivery {
     pub(crate) has_failed: bool,
     /// A device of the user has confirmed the message.
     pub(crate) is_confirmed_by_user: bool,
+    /// The user's account key has changed since the message was written.
+    pub(crate) predates_account_key: bool,
     /// The outbox number of the last envelope, while that envelope may still be in the device's
     /// mailbox.
     pub(super) in_flight_envelope: Option<i64>,
@@ -228,10 +230,12 @@ impl<'a> Tx<'a> {
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
-    /// Whether any due delivery to `user` was postponed because keys were missing.
+    /// Whether any due delivery to `user` was postponed because keys or the account were missing.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
-        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason = ?3 LIMIT 1";
-        let values = params![user.as_str(), int(now.0), *encode(&Reason::NoKeys)];
+        let sql = "SELECT 1 FROM delivery
+             WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4) LIMIT 1";
+        let [no_keys, account_gone] = [Reason::NoKeys, Reason::AccountGone].map(|why| encode(&why));
+        let values = params![user.as_str(), int(now.0), *no_keys, *account_gone];
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
@@ -260,6 +264,17 @@ impl<'a> Tx<'a> {
         Ok(deliveries)
     }
 
+    /// The newest open deliveries of payloads to `peer`, up to `limit`.
+    pub(crate) fn open_deliveries(self, peer: &PeerDevice, limit: usize) -> Result<Vec<Delivery>> {
+        let sql = format!(
+            "{SELECT} WHERE user = ?1 AND identity = ?2 AND NOT failed AND NOT is_notice
+             ORDER BY message DESC LIMIT ?3"
+        );
+        let values =
+            params![peer.user.as_str(), peer.identity.to_tagged_bytes(), int(limit as u64)];
+        self.0.rows(&sql, values, |row| delivery(self.0, row))
+    }
+
     /// The send time of the oldest message that still has an open delivery to `peer`.
     pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
         let sql = "SELECT sent_ms FROM message WHERE number = (
@@ -284,8 +299,8 @@ impl<'a> Tx<'a> {
 
     /// Replaces a delivery to a user by one to each of the `devices`.
     pub(crate) fn fan_out(self, delivery: &Delivery, devices: &[PeerDevice]) -> Result<()> {
-        let sql = "INSERT INTO delivery (message, user, device, identity, due_ms)
-             SELECT message, user, ?2, ?3, due_ms FROM delivery WHERE number = ?1";
+        let sql = "INSERT INTO delivery (message, user, device, identity, due_ms, predates_key)
+             SELECT message, user, ?2, ?3, due_ms, predates_key FROM delivery WHERE number = ?1";
         for peer in devices {
             self.run(
                 sql,
@@ -410,6 +425,7 @@ fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
         reason: row.get::<_, Option<Vec<u8>>>("reason")?.map(|_| reason(row)).transpose()?,
         has_failed: row.get("failed")?,
         is_confirmed_by_user: row.get("user_has_it")?,
+        predates_account_key: row.get("predates_key")?,
         in_flight_envelope: row.get("in_flight")?,
         session: row.get::<_, Option<[u8; 32]>>("session")?.map(SessionId),
     })

@@ -42,9 +42,9 @@ impl Messenger {
     /// next, which tells this user's other devices.
     ///
     /// The blocked user's envelopes are dropped without a report, and that user is sent nothing,
-    /// not even receipts. Like anybody else, the blocked user can still fetch your public keys. If
-    /// you also [forget](Self::forget) the blocked user, this device cannot pass the block on to
-    /// devices that you pair later.
+    /// not even receipts, except one notice when a device is removed. Like anybody else, the
+    /// blocked user can still fetch your public keys. If you also [forget](Self::forget) the
+    /// blocked user, this device cannot pass the block on to devices that you pair later.
     ///
     /// # Errors
     ///

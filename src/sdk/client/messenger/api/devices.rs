@@ -127,6 +127,7 @@ impl Messenger {
         }
 
         self.publisher.remove_device(device).await.map_err(Error::from_write)?;
+        self.look_up_unseen_contacts().await?;
         self.refresh_own_user().await?;
 
         // The removed device may have rotated the access key, and kept the new one to itself.
@@ -178,18 +179,21 @@ impl Messenger {
         Ok(self.core.run_on_store(|store| store.vacuum()).await?)
     }
 
-    /// Replaces the user's account key after it was lost or has leaked, and makes this device the
-    /// only listed one. The token needs the scope for a reset (`docs/operate/account-recovery.md`).
-    /// Every contact gets a trust event about the new key.
+    /// Takes over the user's account after a reinstall, or after the account key has leaked. It
+    /// replaces that key, removes all other devices, and registers this one, which can then send at
+    /// once. The token needs the scope for a reset (`docs/operate/account-recovery.md`). Every
+    /// contact gets a trust event about the new key.
     ///
-    /// If other devices of the user are registered, they get some time to object. The call then
-    /// returns the time at which that period ends; call it again at that time. It returns `None`
-    /// when the reset is complete, and a further call would begin another reset.
+    /// It returns `None` when the reset is complete, and a further call would begin another reset.
+    /// If the operator gives the user's other devices time to object, it returns the time at which
+    /// that period ends; call it again then.
     ///
     /// # Errors
     ///
-    /// [`Error::Servers`] if the servers cannot be reached or refuse the reset, for example because
-    /// the token lacks the scope.
+    /// * [`Error::Servers`] if the servers cannot be reached or refuse the reset, for example
+    ///   because the token lacks the scope.
+    /// * [`Error::DeviceIdTaken`] if an old device has this device's id, and the token lacks the
+    ///   scope or the operator has set a waiting period. With that period, choose another id.
     pub async fn reset_account_key(&self) -> Result<Option<TimestampMs>, Error> {
         let waits_until = self
             .publisher

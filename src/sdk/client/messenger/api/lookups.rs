@@ -87,6 +87,18 @@ impl Messenger {
         })
     }
 
+    /// Looks up the contacts who must learn of a removal, but whose devices this one has never seen
+    /// because another device has blocked them first.
+    pub(super) async fn look_up_unseen_contacts(&self) -> Result<(), Error> {
+        for gate in self.transaction(|step| step.untrusted_contacts()).await? {
+            if gate.possible_devices().is_empty() {
+                let plan = RefreshPlan { lookups: gate.lookups(&[]), gate, held_keys: Vec::new() };
+                Box::pin(self.look_up(plan, Wait::UntilDeadline)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Chooses the credentials for a lookup of `user`. Returns `None` if the user must not be
     /// looked up now.
     async fn plan_refresh(&self, user: &UserId) -> Result<Option<RefreshPlan>, Error> {
@@ -151,7 +163,7 @@ impl Messenger {
 
         self.transaction_for(gate.user(), move |step, user| {
             if has_timed_out {
-                let failure = LookupFailure::Unavailable;
+                let failure = LookupFailure::NoReply;
                 step.apply(user, Evidence::LookupFailed(failure, began, step.policy))?;
             }
 

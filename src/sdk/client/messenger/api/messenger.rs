@@ -13,6 +13,7 @@ use oncekey_types::{TextError, TimestampMs, UserId};
 use oncekey_x3dh::Address;
 use parking_lot::Mutex;
 
+use super::sync::Pairing;
 use crate::{
     flows::{
         Config, Core, Directory, Fetcher, Flow, NewDevice, Publisher, Refiller, blocking,
@@ -59,6 +60,9 @@ pub struct Messenger {
     pub(super) rescheduled: tokio::sync::Notify,
     /// When the last sync began, if it has failed.
     pub(super) failed_sync: Mutex<Option<TimestampMs>>,
+    /// What this device knew of its pairing when the last sync began, if that sync has failed
+    /// because the device was not paired.
+    pub(super) unpaired: Mutex<Option<Pairing>>,
     _folder_lock: FolderLock,
 }
 
@@ -167,6 +171,7 @@ impl Messenger {
                 refiller: Refiller::default(),
                 rescheduled: tokio::sync::Notify::new(),
                 failed_sync: Mutex::default(),
+                unpaired: Mutex::default(),
                 _folder_lock: lock,
             })
         })

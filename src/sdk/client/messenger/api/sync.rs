@@ -11,12 +11,20 @@ use oncekey_api::keys::KeyCounts;
 use oncekey_http::runtime::timeout;
 use oncekey_trust::protocol::DeviceListRefused;
 use oncekey_types::TimestampMs;
+use oncekey_x3dh::keys::AccountPublic;
 
 use super::{Messenger, lookups::Wait};
 use crate::{
     flows::{Flow, ListError, PollOutcome, Pools, Rotation, WriteError, own_list},
     messenger::Error,
 };
+
+/// The facts that a pairing changes on the new device.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Pairing {
+    verified_account: Option<AccountPublic>,
+    is_listed: bool,
+}
 
 impl Messenger {
     /// Runs all periodic work that is due, and returns the time after which to call it again: at
@@ -46,9 +54,19 @@ impl Messenger {
         self.core.store.check_process()?;
 
         let began = self.core.now();
+        let pairing = self.pairing().await.ok();
         let result = self.try_sync().await;
+        *self.unpaired.lock() = pairing.filter(|_| matches!(result, Err(Error::NotPaired)));
         *self.failed_sync.lock() = if result.is_err() { Some(began) } else { None };
         result
+    }
+
+    async fn pairing(&self) -> Result<Pairing, Error> {
+        self.transaction(|step| {
+            let verified_account = step.tx.trust(step.me())?.verified_account();
+            Ok(Pairing { verified_account, is_listed: step.is_listed()? })
+        })
+        .await
     }
 
     fn try_sync(&self) -> Flow<'_, Duration, Error> {
@@ -93,7 +111,8 @@ impl Messenger {
     /// It returns earlier when a message that could not be sent, or an envelope that could not be
     /// read, is due for another attempt. That includes those from after the last `sync`. It also
     /// returns earlier if the servers send an event: that prekeys run low, that the signed prekey
-    /// is due for rotation, or that the user's devices have changed.
+    /// is due for rotation, or that the user's devices have changed. After
+    /// [`Error::NotPaired`], it returns as soon as the first device's envelope has been received.
     ///
     /// If such events keep coming, the time between two early returns doubles from a second up to
     /// five minutes. While the servers cannot be reached, no event comes. Dropping the future loses
@@ -111,11 +130,18 @@ impl Messenger {
         let _ = timeout(after, select(due, event)).await;
     }
 
-    /// Returns when a delivery or a held envelope is due. The time is recomputed whenever
-    /// another call changes the schedule.
+    /// Returns when a delivery or a held envelope is due, or this device has been paired. The time
+    /// is recomputed whenever another call changes the schedule.
     async fn wait_until_due(&self) {
         loop {
             let rescheduled = self.rescheduled.notified();
+            let unpaired = *self.unpaired.lock();
+            if let Some(before) = unpaired
+                && self.pairing().await.is_ok_and(|now| now != before)
+            {
+                return;
+            }
+
             let failed_sync = *self.failed_sync.lock();
             match self.transaction(move |step| step.next_sync(failed_sync)).await {
                 Ok(due_in) => {
@@ -331,6 +357,9 @@ impl Messenger {
         let new_pools = self.publisher.register().await.map_err(Error::from_write)?;
         if is_returning {
             self.transaction(|step| step.notify_everybody()).await?;
+        } else if self.core.device.account().is_none() {
+            // The first device can send the contacts only now, and may be put away in a moment.
+            self.transaction(|step| step.notify(std::slice::from_ref(step.me()))).await?;
         }
         Ok(new_pools)
     }

@@ -24,7 +24,7 @@ use oncekey_x3dh::{
 
 use super::{
     sessions::NewHandshake,
-    step::{DAY, HOUR, Result, Step, StepContext, WAIT_MAX},
+    step::{DAY, Result, Step, StepContext, WAIT_MAX},
 };
 use crate::{
     flows::{ReceiveError, open_handshake},
@@ -159,7 +159,7 @@ impl Incoming {
     fn traffic(&self) -> Traffic {
         match self.packet.body {
             Body::Message { .. } => Traffic::Payload,
-            Body::Notice { .. } | Body::Reply { .. } | Body::Logout => Traffic::Control,
+            Body::Notice { .. } | Body::Reply { .. } | Body::Logout { .. } => Traffic::Control,
         }
     }
 }
@@ -225,7 +225,11 @@ impl Step<'_> {
         let has_changed = *gate != before;
         let is_refresh_due = gate.is_stale() && !gate.is_paused();
         // A device that writes after its logout may have been restored, which a lookup would show.
-        if has_changed || is_refresh_due || gate.is_logged_out(incoming.from.device) {
+        let is_logged_out = gate.is_logged_out(incoming.from.device);
+        // A device that we have just paired may have registered, and then waits for its contacts.
+        let is_new_own_device =
+            gate.user() == self.me() && !gate.is_registered(incoming.from.device);
+        if has_changed || is_refresh_due || is_logged_out || is_new_own_device {
             return self.hold(&incoming, bytes, &gate);
         }
         if gate.check_sender(&incoming.from, incoming.traffic(), self.now).is_err() {
@@ -250,8 +254,8 @@ impl Step<'_> {
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
         }
-        if matches!(packet.body, Body::Logout) {
-            self.apply(&from.user, Evidence::Logout(from))?;
+        if let Body::Logout { messages } = &packet.body {
+            self.apply(&from.user, Evidence::Logout(from, messages))?;
         }
 
         let header = Header {
@@ -279,7 +283,7 @@ impl Step<'_> {
         // The device is no longer registered, so the gate accepts its message only if we have the
         // logout. So hold the logout, unless that would store the name of a user whom the
         // application has erased.
-        let is_logout = matches!(incoming.packet.body, Body::Logout);
+        let is_logout = matches!(incoming.packet.body, Body::Logout { .. });
         let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
         if !is_for_message && !may_precede_message && !gate.is_known() {
             return Ok(Admission::Done(Received::Refused(Reason::NotListed).into()));
@@ -323,9 +327,12 @@ impl Step<'_> {
             return Ok(Received::Refused(Reason::Blocked).into());
         }
 
-        if let Err(reason) = gate.check_sender(&incoming.from, incoming.traffic(), held.arrived) {
-            return Ok(self.keep_or_drop(held, &incoming.from, &gate, reason)?.into());
-        }
+        let is_from_former =
+            match gate.check_sender(&incoming.from, incoming.traffic(), held.arrived) {
+                Ok(()) => false,
+                Err(reason) if self.is_former(&gate, &incoming.from, held, reason) => true,
+                Err(reason) => return Ok(self.keep_or_drop(held, &gate, reason)?.into()),
+            };
 
         // Another task may have processed the same envelope since it was loaded.
         let was_held = self.tx.release(held.number)?;
@@ -333,28 +340,17 @@ impl Step<'_> {
             return Ok(Received::Duplicate.into());
         }
 
+        if is_from_former {
+            let Incoming { from, packet, handshake, .. } = incoming;
+            return Ok(self.read_from_former(&gate, &from, packet.body, handshake)?.into());
+        }
         self.read_incoming(incoming, &gate)
     }
 
     /// Handles a held envelope whose sender the gate still refuses for `reason`. The envelope is
     /// dropped if the reason is final or it has waited too long, and is rescheduled otherwise. It
     /// never expires while it waits for the user's decision.
-    fn keep_or_drop(
-        &self,
-        held: &Held,
-        from: &PeerDevice,
-        gate: &Gate,
-        mut reason: Reason,
-    ) -> Result<Received> {
-        // The gate accepts the last envelopes of a device for an hour after its logout. If our
-        // clock has jumped ahead, an envelope seems to have missed that hour although it has not.
-        // So keep it while its arrival time is more than an hour ahead of `confirmed_time`, which
-        // one jump of the clock cannot advance.
-        let is_logged_out = reason == Reason::NotListed && gate.is_logged_out(from.device);
-        if is_logged_out && held.arrived.since(self.confirmed_time.timestamp()) > HOUR {
-            reason = Reason::Unavailable;
-        }
-
+    fn keep_or_drop(&self, held: &Held, gate: &Gate, reason: Reason) -> Result<Received> {
         let expires = held.arrived.plus(WAIT_MAX);
         let is_expired = self.confirmed_time.has_reached(expires) && reason != Reason::Undecided;
         if reason.is_final() || is_expired {
@@ -379,8 +375,9 @@ impl Step<'_> {
         Incoming { from, packet, handshake, failure }: Incoming,
         gate: &Gate,
     ) -> Result<Processed> {
+        let is_own_device = from.user == *self.me() && !gate.is_logged_out(from.device);
         let has_new_access_key = match packet.access_key {
-            Some(key) if from.user == *self.me() => self.receive_access_key(key)?,
+            Some(key) if is_own_device => self.receive_access_key(key)?,
             Some(_) | None => false,
         };
 

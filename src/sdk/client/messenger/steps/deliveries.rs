@@ -343,7 +343,7 @@ impl Step<'_> {
     /// for the keys of the same device share the backoff of the oldest, because each attempt costs
     /// a lookup.
     fn backoff_start(&self, delivery: &Delivery, reason: Reason) -> Result<TimestampMs> {
-        if reason != Reason::NoKeys {
+        if !matches!(reason, Reason::NoKeys | Reason::AccountGone) {
             return Ok(delivery.created);
         }
         Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))
@@ -401,5 +401,12 @@ fn unanswered(delivery: &Delivery) -> usize {
 
 /// Whether the reason is that the device is switched off or no longer in use.
 fn is_absence(reason: Reason) -> bool {
-    matches!(reason, Reason::Expired | Reason::NoKeys | Reason::NotListed)
+    matches!(
+        reason,
+        Reason::Expired
+            | Reason::NoKeys
+            | Reason::NotListed
+            | Reason::AccountGone
+            | Reason::AccountChanged
+    )
 }

@@ -7,7 +7,8 @@ use super::step::{PAGE_MAX, PAGE_MAX_BYTES, Result, Step};
 use crate::{
     keystore::queues::{Entry, InboxId},
     messenger::items::{
-        Delivered, Item, Message, SilentDevice, Undelivered, Unreadable, UnsentRecipient,
+        Delivered, FormerDeviceMessage, Item, Message, SilentDevice, Undelivered, Unreadable,
+        UnsentRecipient,
     },
 };
 
@@ -23,8 +24,10 @@ impl Step<'_> {
             after = number;
             let Some(item) = self.item_of(number, entry)? else { continue };
 
-            if let Item::Message(message) = &item {
-                bytes += message.body.len();
+            if let Item::Message(Message { body, .. })
+            | Item::FormerDeviceMessage(FormerDeviceMessage { body, .. }) = &item
+            {
+                bytes += body.len();
             }
             page.push(item);
         }
@@ -35,7 +38,7 @@ impl Step<'_> {
     /// shown yet.
     ///
     /// The sender of a message is checked again here. If that device has been removed since the
-    /// message was decrypted, the application gets an `Unreadable` report instead.
+    /// message was decrypted, the application gets a `FormerDeviceMessage` instead.
     fn item_of(&self, number: InboxId, entry: Entry) -> Result<Option<Item>> {
         Ok(Some(match entry {
             Entry::Message {
@@ -66,8 +69,28 @@ impl Step<'_> {
                     }),
                     // The message is shown once the sender's device list is known.
                     Err(reason) if !reason.is_final() => return Ok(None),
-                    Err(reason) => Item::Unreadable(Unreadable { from: None, reason, number }),
+                    // The sender was never the user's device, such as one of a rejected key.
+                    Err(reason) if record.departure_of(device, identity).is_none() => {
+                        Item::Unreadable(Unreadable { from: None, reason, number })
+                    }
+                    Err(_) => {
+                        let former =
+                            Entry::FormerDeviceMessage { from, device, to, transmission, content };
+                        return self.item_of(number, former);
+                    }
                 }
+            }
+            Entry::FormerDeviceMessage { from, device, to, transmission, content } => {
+                Item::FormerDeviceMessage(FormerDeviceMessage {
+                    id: content.id,
+                    unique_id: transmission.id.0,
+                    from,
+                    device,
+                    to,
+                    sent_at: transmission.sent_at,
+                    body: content.body,
+                    number,
+                })
             }
 
             Entry::Unreadable { from, reason } => {

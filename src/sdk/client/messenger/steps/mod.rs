@@ -21,14 +21,18 @@
 //! | `receipts` | writes and applies receipts and resend requests |
 //! | `sending` | moves messages to the outbox |
 //! | `outbox` | turns them into envelopes |
+//! | `announce` | tells everybody when the user's devices have changed |
 //! | `receiving` | reads the envelopes of trusted devices |
+//! | `former` | reads the messages of devices that their users no longer have |
 //! | `admission` | decides whether an envelope is read, held or refused |
 //! | `inbox` | shows what has arrived |
 //! | `upkeep` | erases what is too old |
 
 mod access_key;
 mod admission;
+mod announce;
 mod deliveries;
+mod former;
 mod inbox;
 mod outbox;
 mod own;

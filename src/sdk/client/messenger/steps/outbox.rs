@@ -6,7 +6,7 @@
 //! cancelled until then.
 
 use oncekey_trust::{
-    Traffic,
+    LOGOUT_MESSAGES_MAX, MessageDigest, Traffic,
     protocol::{PeerDevice, PinnedDeviceList, Reason, encoding::encode},
 };
 use oncekey_types::{Seq, UserId};
@@ -21,10 +21,10 @@ use crate::{
     flows::os_random,
     keystore::{
         KeyStoreError,
-        queues::{Delivery, Queued},
+        queues::{Delivery, OwnAccessKey, Queued},
     },
     messenger::items::Envelope,
-    protocol::packet::{Body, Packet, Transmission, VERSION},
+    protocol::packet::{Body, Packet, Payload, Transmission, VERSION},
 };
 
 impl Step<'_> {
@@ -82,10 +82,22 @@ impl Step<'_> {
     pub(in crate::messenger) fn announce_logout(&self) -> Result<Vec<Envelope>> {
         for record in self.users_to_notify()? {
             for peer in self.other_devices(&record) {
-                self.tx.queue_reply(&peer, &self.seal(&peer, Body::Logout)?)?;
+                // A logout is sent even if the recipient's list is stale. That list may still have
+                // a stolen device, which must not get the access key.
+                let access_key = None;
+                let logout = Body::Logout { messages: self.unconfirmed_digests(&peer)? };
+                self.tx.queue_reply(&peer, &self.seal_with(&peer, logout, access_key)?)?;
             }
         }
         self.last_envelopes()
+    }
+
+    fn unconfirmed_digests(&self, peer: &PeerDevice) -> Result<Vec<MessageDigest>> {
+        let mut digests = Vec::new();
+        for delivery in self.tx.open_deliveries(peer, LOGOUT_MESSAGES_MAX)? {
+            digests.extend(self.payload_for(&delivery)?.as_ref().map(Payload::digest));
+        }
+        Ok(digests)
     }
 
     /// The last envelopes of a device that is about to erase its keys. They are kept only in
@@ -116,7 +128,7 @@ impl Step<'_> {
             // every idle contact is stale, and those contacts must learn of the logout, too. So
             // still send the envelopes that carry no message, which are the logout and replies.
             let verdict = gate.check_device(&queued.to, Traffic::Control);
-            if let Queued { number, to, delivery: None, envelope: Some(bytes) } = queued
+            if let Queued { number, to, delivery: None, envelope: Some(bytes), .. } = queued
                 && matches!(verdict, Ok(()) | Err(Reason::Unavailable))
             {
                 envelopes.push(Envelope { to: to.address(), bytes, message_id: None, number });
@@ -139,7 +151,7 @@ impl Step<'_> {
     /// delivery, if it has one, has then been postponed or given up.
     fn envelope_of(
         &self,
-        Queued { number, to, delivery, mut envelope }: Queued,
+        Queued { number, to, delivery, mut envelope, is_removal_notice }: Queued,
     ) -> Result<Option<Envelope>> {
         let gate = self.gate(&to.user)?;
         if let Some(delivery) = &delivery {
@@ -150,7 +162,7 @@ impl Step<'_> {
             if envelope.is_none() {
                 envelope = self.transmit(delivery, &to)?;
             }
-        } else if gate.check_device(&to, Traffic::Control).is_err() {
+        } else if !is_removal_notice && gate.check_device(&to, Traffic::Control).is_err() {
             return Ok(None);
         }
 
@@ -199,13 +211,17 @@ impl Step<'_> {
 
     /// Puts `body` into an envelope, under a header that describes this device's user.
     fn seal(&self, to: &PeerDevice, body: Body) -> Result<Vec<u8>> {
+        self.seal_with(to, body, self.access_key_for(&to.user)?)
+    }
+
+    /// Like [`seal`](Self::seal), but with the given access key.
+    pub(super) fn seal_with(
+        &self,
+        to: &PeerDevice,
+        body: Body,
+        access_key: Option<OwnAccessKey>,
+    ) -> Result<Vec<u8>> {
         let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
-        let access_key = match body {
-            // A logout is sent even if the recipient's list is stale. That list may still have a
-            // stolen device, which must not get the access key.
-            Body::Logout => None,
-            _ => self.access_key_for(&to.user)?,
-        };
         let mut pairing_proof = None;
         if to.user == *self.me() {
             // Every packet to a device that we have paired repeats the proof of the account key.

@@ -94,30 +94,6 @@ impl Step<'_> {
         })
     }
 
-    /// Sends notices and a snapshot if this user's device list has changed since the last call, and
-    /// only a snapshot if this device was restored. A notice needs no session, so it brings a new
-    /// device its pairing proof before that device has prekeys.
-    pub(in crate::messenger) fn announce_devices(&self) -> Result<()> {
-        let own = self.tx.own_state()?;
-        let Some(seq) = self.tx.trust(self.me())?.list().map(|list| list.seq()) else {
-            return Ok(());
-        };
-
-        self.tx.update_own_state(|own| own.announced = Some(seq))?;
-        if !self.is_listed()? {
-            return Ok(());
-        }
-
-        let has_changed = own.announced.is_some_and(|announced| announced != seq);
-        if has_changed {
-            self.notify_everybody()?;
-        }
-        if has_changed || own.is_restored {
-            self.send_snapshot()?;
-        }
-        Ok(())
-    }
-
     /// Makes everybody who may write to this user read the device list now, and not only at their
     /// next lookup.
     pub(in crate::messenger) fn notify_everybody(&self) -> Result<()> {
@@ -141,14 +117,16 @@ impl Step<'_> {
     /// Whether the record's user is told when our own devices change. A user whom the application
     /// has only looked up is not told, because the notice would reveal our interest in that user.
     pub(in crate::messenger) fn gets_notices(&self, record: &TrustRecord) -> Result<bool> {
-        if record.is_blocked() {
-            return Ok(false);
-        }
+        Ok(!record.is_blocked() && self.is_in_touch(record)?)
+    }
 
+    /// Whether the record's user may write to this one, and so relies on our device list.
+    pub(super) fn is_in_touch(&self, record: &TrustRecord) -> Result<bool> {
         // If we have the user's access key, then the user has been in touch with one of our
         // devices, even if not with this one.
         let has_sent_key = record.lookup_mode() != Lookups::Identified;
-        Ok(self.is_contact(record) || has_sent_key || self.tx.has_sessions(record.user())?)
+        let is_contact = record.user() == self.me() || record.was_contacted();
+        Ok(is_contact || has_sent_key || self.tx.has_sessions(record.user())?)
     }
 
     /// Whether this device was in use before, but was not registered at the last lookup, as after a
@@ -181,7 +159,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn send_snapshot(&self) -> Result<()> {
+    pub(super) fn send_snapshot(&self) -> Result<()> {
         let mut parts = self.split_into_parts(&self.tx.known_users()?)?;
         let contacts = parts.pop().unwrap_or_default();
         let mut other_parts = Vec::new();

@@ -56,7 +56,7 @@ impl Step<'_> {
             }
 
             // The logout was stored in the trust record when the header was applied.
-            Body::Logout => Ok(Received::Decrypted),
+            Body::Logout { .. } => Ok(Received::Decrypted),
 
             // A notice announces a new device list or access key in its header, which is already
             // applied. Only contacts get a receipt for it, since a receipt reveals that we are
@@ -91,25 +91,32 @@ impl Step<'_> {
         ciphertext: &Ciphertext,
         handshake: Option<NewHandshake>,
     ) -> Result<Received> {
-        // The ids of old messages are deleted after a while. A message from before that cutoff
-        // could be a duplicate that we can no longer recognize, so it is refused.
         let earlier = self.tx.arrival(from, transmission.id)?;
-        let forgotten_until = self.tx.conversation(&from.user)?.forgotten_until;
-        let may_be_forgotten =
-            forgotten_until.get(&from.device).is_some_and(|until| transmission.sent_at <= *until);
-        if earlier.is_none() && may_be_forgotten {
+        if earlier.is_none() && self.may_be_forgotten(from, transmission)? {
             self.report_unreadable(gate, from, Reason::Expired)?;
             return Ok(Received::Refused(Reason::Expired));
         }
 
         let begins_session = handshake.is_some();
-        let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
+        let plaintext = if gate.is_logged_out(from.device) {
+            self.decrypt_from_former(from, ciphertext, handshake)?
+        } else {
+            self.decrypt(from, ciphertext, handshake)?
+        };
+        let Some(plaintext) = plaintext else {
             return self.request_resend(gate, from, transmission, earlier);
         };
         let Some(payload) = self.parse_payload(from, &plaintext, transmission) else {
             self.report_unreadable(gate, from, Reason::Damaged)?;
             return Ok(Received::Refused(Reason::Damaged));
         };
+
+        if gate.is_after_logout(from.device, || payload.digest()) {
+            if !self.has_left_recently(gate, from) {
+                return self.refuse(Traffic::Payload, Reason::NotListed);
+            }
+            return self.show_from_former(gate, from, transmission, payload);
+        }
 
         self.apply_acks(from, ciphertext.session, &payload.acks)?;
         self.resync_if_needed(from)?;
@@ -154,8 +161,66 @@ impl Step<'_> {
         self.owe_receipt(from, transmission, session)
     }
 
+    /// The ids of old messages are deleted after a while. A message from before that cutoff could
+    /// be a duplicate that we can no longer recognize, so it must be refused.
+    pub(super) fn may_be_forgotten(
+        &self,
+        from: &PeerDevice,
+        transmission: Transmission,
+    ) -> Result<bool> {
+        let forgotten_until = self.tx.conversation(&from.user)?.forgotten_until;
+        Ok(forgotten_until.get(&from.device).is_some_and(|until| transmission.sent_at <= *until))
+    }
+
+    /// Shows the message of a device that its user no longer has, and which may be a thief's. Its
+    /// sync message and its acks are ignored, and it gets no receipt.
+    pub(super) fn show_from_former(
+        &self,
+        gate: &Gate,
+        from: &PeerDevice,
+        transmission: Transmission,
+        payload: Payload,
+    ) -> Result<Received> {
+        let earlier = self.tx.arrival(from, transmission.id)?;
+        if earlier.as_ref().is_some_and(|earlier| earlier.state == ArrivalState::Decrypted) {
+            return Ok(Received::Duplicate);
+        }
+
+        // What is not shown stays readable, in case the device is paired again and retransmits it.
+        let is_expired = payload.expires_at.is_some_and(|end| self.confirmed_time.has_reached(end));
+        let content = payload.content.filter(|_| !is_expired);
+        self.tx.put_arrival(&Arrival {
+            from: from.clone(),
+            transmission,
+            state: if content.is_some() { ArrivalState::Decrypted } else { ArrivalState::Reported },
+            owed: None,
+            session: None,
+            arrived: self.now,
+        })?;
+        let Some(content) = content else {
+            return Ok(Received::Refused(if is_expired {
+                Reason::Expired
+            } else {
+                Reason::NotListed
+            }));
+        };
+
+        if let Some(earlier) = earlier {
+            self.tx.retract_report(&earlier.report())?;
+        }
+        self.mark_known(gate)?;
+        self.tx.add_to_inbox(&Entry::FormerDeviceMessage {
+            from: from.user.clone(),
+            device: from.device,
+            to: payload.sync.map_or_else(|| vec![self.me().clone()], |sync| sync.recipients),
+            transmission,
+            content,
+        })?;
+        Ok(Received::Decrypted)
+    }
+
     /// Decodes and checks a payload. Returns `None` if no honest device would have sent it.
-    fn parse_payload(
+    pub(super) fn parse_payload(
         &self,
         from: &PeerDevice,
         plaintext: &[u8],
@@ -298,7 +363,12 @@ impl Step<'_> {
         Ok(Received::ResendRequested)
     }
 
-    fn report_unreadable(&self, gate: &Gate, from: &PeerDevice, reason: Reason) -> Result<()> {
+    pub(super) fn report_unreadable(
+        &self,
+        gate: &Gate,
+        from: &PeerDevice,
+        reason: Reason,
+    ) -> Result<()> {
         let from = Some((from.user.clone(), from.device));
         self.report(gate, &Entry::Unreadable { from, reason }).map(drop)
     }

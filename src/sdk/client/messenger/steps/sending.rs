@@ -143,6 +143,15 @@ impl Step<'_> {
             return Ok(Some(reason));
         }
 
+        // Our own user's new key needs no such care, because only a pairing puts it into use.
+        let is_for_former_key = delivery.predates_account_key && gate.user() != self.me();
+        if is_for_former_key
+            && delivery.traffic == Traffic::Payload
+            && !self.policy.carry_over_messages
+        {
+            return Ok(Some(Reason::AccountChanged));
+        }
+
         // A newly paired device writes to no other user until it has been sent the contacts,
         // because the user may have verified this recipient's key on another device.
         if gate.user() != self.me() && !gate.is_blocked() && self.awaits_initial_sync()? {

@@ -63,7 +63,7 @@ pub(super) struct NewHandshake {
 
 impl NewHandshake {
     /// Checks that the handshake comes from the same device and identity key as its envelope, and
-    /// decodes its payload. Returns `None` if the senders differ.
+    /// decodes its payload. Returns `None` if the senders differ, or the payload is malformed.
     pub(super) fn check(
         opened: Opened,
         signed_prekey: SignedPreKeyPair,
@@ -81,14 +81,7 @@ impl NewHandshake {
         // transaction in which it first uses the keys.
         let delivered = accepted.commit(|_| Ok::<_, KeyStoreError>(())).ok()?;
 
-        // The format makes the crossing proof and the whole payload optional, and independent
-        // implementations omit them. A missing token is replaced by a random one, which matches no
-        // session.
-        let bytes = delivered.payload.as_bytes();
-        let payload = decode(bytes).unwrap_or_else(|| HandshakePayload {
-            renewal_token: decode(bytes).unwrap_or_else(new_token),
-            crossing_proof: None,
-        });
+        let payload = decode(delivered.payload.as_bytes())?;
         Some(Self { commit: delivered.record, signed_prekey, prekeys_left, payload })
     }
 
@@ -245,7 +238,7 @@ impl Step<'_> {
     /// Raises the trust event that the sessions with `peer` were replaced.
     fn report_replacement(&self, peer: &PeerDevice) -> Result<()> {
         // If this device was paired again, a replacement is expected: peers end their sessions with
-        // a device while it is off its user's list.
+        // a device that returns to its user's list.
         if self.tx.sessions_predate_pairing(peer)? {
             return Ok(());
         }
@@ -306,24 +299,10 @@ impl Step<'_> {
         ciphertext: &Ciphertext,
         handshake: &NewHandshake,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let NewHandshake { commit, signed_prekey, payload, .. } = handshake;
-        let id = SessionId::of(commit.session());
-        if id != ciphertext.session {
-            // The ciphertext names a different session than the handshake.
+        let NewHandshake { commit, payload, .. } = handshake;
+        let Some((session, plaintext)) = self.respond(from, ciphertext, handshake) else {
             return Ok(None);
-        }
-
-        let now = self.now.to_seconds();
-        let decrypted = Ratchet::responder(
-            commit.session(),
-            signed_prekey,
-            &ciphertext.bytes,
-            now,
-            &mut os_random(),
-        );
-        let Ok((ratchet, plaintext)) = decrypted else { return Ok(None) };
-
-        let session = self.new_session(id, from, Role::Responder, ratchet);
+        };
         let session = RatchetSession { renewal_token: Some(payload.renewal_token), ..session };
 
         // Unless one of the cases in the module's documentation explains the new session, it
@@ -346,6 +325,52 @@ impl Step<'_> {
             let is_older_renewal = is_renewal && generation(&session) < generation(&earlier);
             self.retire(if is_older_renewal { session } else { earlier })?;
         }
+        Ok(Some(plaintext))
+    }
+
+    /// Returns the session that `handshake` begins and its first plaintext, and stores nothing.
+    fn respond(
+        &self,
+        from: &PeerDevice,
+        ciphertext: &Ciphertext,
+        NewHandshake { commit, signed_prekey, .. }: &NewHandshake,
+    ) -> Option<(RatchetSession, Zeroizing<Vec<u8>>)> {
+        let id = SessionId::of(commit.session());
+        if id != ciphertext.session {
+            // The ciphertext names a different session than the handshake.
+            return None;
+        }
+
+        let now = self.now.to_seconds();
+        let decrypted = Ratchet::responder(
+            commit.session(),
+            signed_prekey,
+            &ciphertext.bytes,
+            now,
+            &mut os_random(),
+        );
+        let (ratchet, plaintext) = decrypted.ok()?;
+        Some((self.new_session(id, from, Role::Responder, ratchet), plaintext))
+    }
+
+    /// Like [`decrypt`](Self::decrypt), for a device that its user no longer has. A new session is
+    /// retired from the start, so it replaces no other and raises no event.
+    pub(super) fn decrypt_from_former(
+        &self,
+        from: &PeerDevice,
+        ciphertext: &Ciphertext,
+        handshake: Option<NewHandshake>,
+    ) -> Result<Option<Zeroizing<Vec<u8>>>> {
+        if self.tx.session(ciphertext.session, from)?.is_some() {
+            return self.decrypt(from, ciphertext, None);
+        }
+
+        let Some(handshake) = handshake else { return Ok(None) };
+        let Some((session, plaintext)) = self.respond(from, ciphertext, &handshake) else {
+            return Ok(None);
+        };
+        self.tx.accept_handshake(&handshake.commit, self.now)?;
+        self.tx.begin_session(&RatchetSession { retired: Some(self.now), ..session })?;
         Ok(Some(plaintext))
     }
 

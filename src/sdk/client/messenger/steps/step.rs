@@ -222,7 +222,7 @@ impl Step<'_> {
     }
 }
 
-fn new_id() -> MessageId {
+pub(super) fn new_id() -> MessageId {
     let mut id = [0; 16];
     os_random().fill_bytes(&mut id);
     MessageId(id)

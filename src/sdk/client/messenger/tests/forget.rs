@@ -184,7 +184,7 @@ async fn a_message_to_an_erased_user_is_tried_daily_and_forgetting_keeps_it_from
     alice.devices("bob").await.unwrap();
     world.server.erase("bob");
     world.pass(HOUR);
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::NoKeys));
+    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::AccountGone));
     world.pass(2 * DAY);
     world.server.take_calls();
     for _ in 0..5 {

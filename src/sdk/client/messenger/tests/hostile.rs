@@ -87,7 +87,7 @@ async fn an_old_message_goes_into_no_session_that_the_peer_has_begun_and_after_a
             Vec::from_iter(world.take(&bob).iter().filter_map(|envelope| {
                 match body_of(&bob, envelope) {
                     Body::Message { ciphertext, .. } => Some(ciphertext.session.0),
-                    Body::Notice { .. } | Body::Logout | Body::Reply { .. } => None,
+                    Body::Notice { .. } | Body::Logout { .. } | Body::Reply { .. } => None,
                 }
             }));
         assert_eq!(sessions.len(), usize::from(days == 6));

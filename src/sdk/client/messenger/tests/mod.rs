@@ -7,6 +7,7 @@ mod conversations;
 mod delivery;
 mod failover;
 mod forget;
+mod former_devices;
 mod hostile;
 mod idle;
 mod later_version;
@@ -19,6 +20,7 @@ mod prekeys;
 #[cfg(target_os = "linux")]
 mod processes;
 mod promise;
+mod reinstall;
 mod rounds;
 mod secrets;
 mod sessions;

@@ -57,12 +57,11 @@ async fn a_reset_asks_the_contacts_and_none_of_the_users_own_devices() {
     laptop.sync().await.unwrap();
     world.pass(until.since(world.now()));
     assert_eq!(new.reset_account_key().await.unwrap(), None);
-    new.remove_device(1).await.unwrap();
     world.write(&new, "alice", "new phone").await;
     world.settle(&[&new, &alice]).await;
     alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
 
-    laptop.sync().await.unwrap();
+    assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
     let [event] = &laptop.trust_events().await.unwrap()[..] else { panic!() };
     assert!(!event.needs_decision());
     assert!(event.to_string().starts_with("Your account has another key."));

@@ -211,7 +211,7 @@ async fn a_message_is_marked_until_the_log_has_its_sender() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_or_rate_limited_access_key_costs_one_round_trip_if_the_token_may_follow() {
+async fn a_refused_access_key_costs_one_round_trip_and_a_rate_limit_is_waited_for() {
     for code in [Code::AccessKeyInvalid, Code::TooManyRequests] {
         for preset in Preset::ALL {
             let world = World::new();
@@ -233,7 +233,8 @@ async fn a_refused_or_rate_limited_access_key_costs_one_round_trip_if_the_token_
             let lookups = alice.contact("bob").await.unwrap().lookups;
             if preset.config().token_fallback {
                 assert_eq!((unsent.len(), lookups), (0, Lookups::FellBack), "{code:?}");
-                assert_eq!(started.elapsed(), 2 * Region::Eu.round_through(Region::Eu), "{code:?}");
+                let is_at_once = started.elapsed() == 2 * Region::Eu.round_through(Region::Eu);
+                assert_eq!(is_at_once, code == Code::AccessKeyInvalid, "{code:?}");
             } else {
                 assert_eq!((unsent.len(), lookups), (1, Lookups::Anonymous), "{code:?}");
             }

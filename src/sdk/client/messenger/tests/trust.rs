@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Alice, and Bob's phone and laptop, with sessions between all of them.
-async fn three(world: &World) -> (App, App, App) {
+pub(super) async fn three(world: &World) -> (App, App, App) {
     let (alice, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
     world.write(&laptop, "alice", "hello").await;
@@ -33,14 +33,15 @@ async fn a_removed_device_gets_nothing_from_the_outbox_and_is_not_trusted() {
     phone.remove_device(2).await.unwrap();
     world.post(&phone).await;
     world.collect(&alice).await;
-    assert_eq!(alice.receive(&forged).await.unwrap(), Received::Refused(Reason::NotListed));
+    assert_eq!(alice.receive(&forged).await.unwrap(), Received::Decrypted);
     assert_eq!(world.write(&alice, "bob", "more").await, []);
     world.settle(&[&alice, &phone]).await;
     assert_eq!(world.take(&laptop).len(), 0);
     assert_eq!(read(&phone).await, ["alice: secret", "alice: more"]);
-    let expected = ["bob no longer uses device 2.", "unreadable: NotListed"];
+    let expected = ["bob no longer uses device 2.", "former bob: send money"];
     assert_eq!(read(&alice).await, expected);
-    assert_eq!(alice.sessions().await.unwrap().len(), 1);
+    let sessions = alice.sessions().await.unwrap();
+    assert_eq!(sessions.iter().filter(|session| session.is_current).count(), 1);
     assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
     assert!(matches!(laptop.send("a", &["alice"], "").await, Err(Error::NotPaired)));
 }
@@ -92,9 +93,7 @@ async fn the_notice_of_a_removal_reaches_every_contact() {
 
     phone.block("eve").await.unwrap();
     phone.remove_device(2).await.unwrap();
-    assert_eq!(world.post(&phone).await, 3);
-    phone.unblock("eve").await.unwrap();
-    world.post(&phone).await;
+    assert_eq!(world.post(&phone).await, 4);
     for contact in contacts {
         world.collect(contact).await;
         assert_eq!(read(contact).await[0], "bob no longer uses device 2.");
@@ -270,7 +269,7 @@ async fn servers_cannot_hide_a_removal_whose_notice_has_arrived() {
 }
 
 #[tokio::test]
-async fn a_message_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_removed() {
+async fn a_message_in_the_inbox_is_marked_once_its_sender_is_known_to_be_removed() {
     let world = World::new();
     let (alice, phone, laptop) = three(&world).await;
     world.write(&laptop, "alice", "send money").await;
@@ -278,7 +277,7 @@ async fn a_message_in_the_inbox_is_not_shown_once_its_sender_is_known_to_be_remo
     phone.remove_device(2).await.unwrap();
     world.post(&phone).await;
     assert_eq!(world.collect(&alice).await, [Received::Decrypted; 2]);
-    assert_eq!(read(&alice).await, ["bob no longer uses device 2.", "unreadable: NotListed"]);
+    assert_eq!(read(&alice).await, ["bob no longer uses device 2.", "former bob: send money"]);
 }
 
 #[tokio::test]

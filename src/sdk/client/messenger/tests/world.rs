@@ -254,6 +254,9 @@ pub(super) async fn read_all(app: &App) -> Vec<String> {
                     format!("undelivered to {}: {:?}", brief(&report.to).0, report.to.reason)
                 }
                 Item::SilentDevice(report) => format!("silent: {}", report.device),
+                Item::FormerDeviceMessage(message) => {
+                    format!("former {}: {}", message.from, String::from_utf8_lossy(&message.body))
+                }
                 Item::Message(_) | Item::TrustEvent(_) => item.to_string(),
             });
             app.acknowledge(item).await.unwrap();
