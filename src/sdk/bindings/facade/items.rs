@@ -226,7 +226,8 @@ pub struct SessionInfo {
     pub is_acknowledged: bool,
 }
 
-redacted!(Envelope, Item, Content, Message, UnsentRecipient { reason }, SessionInfo);
+redacted!(Envelope, Item, Content, Message, FormerDeviceMessage, SessionInfo);
+redacted!(UnsentRecipient { reason });
 redacted!(UnconfirmedDelivery { reason });
 
 impl Envelope {

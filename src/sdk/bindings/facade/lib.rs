@@ -28,8 +28,8 @@ mod worker;
 
 pub use error::{NetworkError, OncekeyError};
 pub use items::{
-    Cancellation, Content, DeviceInfo, Envelope, FormerDeviceMessage, Item, Message, Received, SessionInfo,
-    UnconfirmedDelivery, UnsentRecipient,
+    Cancellation, Content, DeviceInfo, Envelope, FormerDeviceMessage, Item, Message, Received,
+    SessionInfo, UnconfirmedDelivery, UnsentRecipient,
 };
 pub use messenger::Messenger;
 pub use options::{Backoff, Lifetimes, Options, PoolPlan, Preset, StoreSecret};

@@ -51,7 +51,7 @@ fun main() = runBlocking {
     check(ann.inbox().single().content == Content.Delivered("private", "ben"))
     ben.markVerified("ann", ann.safetyNumber("ben").current.digits)
     ben.block("ann")
-    val blocked = ContactInfo("ann", Verification.VERIFIED, isUnconfirmed = false, isBlocked = true, lookups = Lookups.ANONYMOUS)
+    val blocked = ContactInfo("ann", Verification.VERIFIED, isUnconfirmed = false, isBlocked = true, isRejected = false, lookups = Lookups.ANONYMOUS)
     check(ben.contacts().single() == blocked)
     ben.logOut()
     fails<OncekeyException.LoggedOut> { ben.sync() }

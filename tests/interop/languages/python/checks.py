@@ -129,7 +129,12 @@ async def a_new_device_is_reported(ann: Messenger, ben: Messenger) -> None:
 
 async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
     assert await ben.contact("nobody") == ContactInfo(
-        user="nobody", verification=None, is_unconfirmed=False, is_blocked=False, lookups=Lookups.IDENTIFIED
+        user="nobody",
+        verification=None,
+        is_unconfirmed=False,
+        is_blocked=False,
+        is_rejected=False,
+        lookups=Lookups.IDENTIFIED,
     )
     digits = (await ann.safety_number("ben")).current.digits
     await ben.set_account_trust("ann", digits, Decision.REJECT)
@@ -137,7 +142,12 @@ async def decisions_can_be_revised(ann: Messenger, ben: Messenger) -> None:
     await fails(OncekeyError.SafetyNumberMismatch, ben.mark_verified("ann", "0" * 60))
     await ben.mark_verified("ann", digits)
     assert await ben.contact("ann") == ContactInfo(
-        user="ann", verification=Verification.VERIFIED, is_unconfirmed=False, is_blocked=False, lookups=Lookups.ANONYMOUS
+        user="ann",
+        verification=Verification.VERIFIED,
+        is_unconfirmed=False,
+        is_blocked=False,
+        is_rejected=False,
+        lookups=Lookups.ANONYMOUS,
     )
     await fails(OncekeyError.InvalidArgument, ben.block("ben"))
     await ben.block("ann")

@@ -62,6 +62,7 @@ export async function everyMethod(place) {
     verification: "Verified",
     isUnconfirmed: false,
     isBlocked: false,
+    isRejected: false,
     lookups: "Anonymous",
   });
   await ben.waitForSync(100);
