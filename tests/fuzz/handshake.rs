@@ -131,8 +131,7 @@ pub(crate) fn contact_codes() -> Vec<Vec<u8>> {
 pub(crate) fn packet(data: &[u8]) {
     if let Some(again) = oncekey_client::fuzzing::packet_again(data) {
         take();
-        // The version of the access key is optional, and is written as one byte if it was absent.
-        assert!(again.len() <= data.len() + 1, "a packet has grown");
+        assert!(again.len() <= data.len(), "a packet has grown");
     }
 }
 
@@ -142,7 +141,7 @@ pub(crate) fn packets() -> Vec<Vec<u8>> {
     let (id, session) = (&[7; 16][..], &[8; 32][..]);
     vec![
         [&[1, 5, 1], id, &[0, 0], id, &[1, 9], session, &[1, 2, 7, 7, 1, 7, 3]].concat(),
-        [&[1, 5, 0, 0, 2, 1], id, &[1], id, &[3, 1], session, &[0, 1, 7]].concat(),
+        [&[1, 5, 0, 0, 2, 1], id, &[1], id, &[3, 1], session, &[0, 1, 7, 0]].concat(),
         [
             id,
             b"\x01\x01a\x02hi\x01\x01\x03bob\x01\x03bob\x05\x01\x00\x00\x01\x01",

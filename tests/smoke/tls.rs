@@ -88,7 +88,8 @@ async fn certificates_and_authorities_are_replaced_without_a_restart() -> Result
         until_reloaded(&cluster, node, 2).await?;
     }
     for node in cluster.nodes() {
-        replace(&cluster, node, &new, &["ca.pem"], &["ca.pem"])?;
+        let files = ["ca.pem", "crl.pem"];
+        replace(&cluster, node, &new, &files, &files)?;
         until_reloaded(&cluster, node, 3).await?;
     }
     let bob = bob.with_transport(nodes(&cluster.endpoints(), &new.ca())?);

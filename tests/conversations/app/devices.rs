@@ -67,6 +67,8 @@ impl World {
     pub(crate) async fn remove(&mut self, primary: Id, id: Id) {
         let device = self.installs[id].address.device().0;
         let what = format!("removes {}", self.name(id));
+        let was_listed = self.installs[id].removed.is_none();
+        let posted_before = self.ledger.envelopes.len();
         let removed = self.insist(primary, &what, async |messenger| {
             match messenger.remove_device(device).await {
                 // The call is repeated after a crash, and had done its work.
@@ -78,8 +80,33 @@ impl World {
             return self.violation(primary, "cannot remove a device");
         }
         self.note_removal(primary, id);
+        if was_listed {
+            self.expect_notices_to_blocked(primary, posted_before).await;
+        }
         if self.installs[id].is_compromised() {
             self.rotate_access_key(primary).await;
+        }
+    }
+
+    /// The blocked users to whom `id` has written must be told of a removal, in an envelope after
+    /// the first `posted_before`.
+    async fn expect_notices_to_blocked(&mut self, id: Id, posted_before: usize) {
+        let written_to = self.installs[id].memory.sessions.iter().map(|other| self.user(*other));
+        let blocked = Vec::from_iter(written_to.filter(|peer| self.is_blocking(id, peer)));
+        if blocked.is_empty() {
+            return;
+        }
+
+        let faults = std::mem::take(&mut self.faults);
+        self.sync(id).await;
+        while self.post(id).await > Some(0) {}
+        self.faults = faults;
+
+        for peer in blocked {
+            let mut posted = self.ledger.envelopes[posted_before..].iter();
+            if !posted.any(|posted| posted.from == id && self.user(posted.to) == peer) {
+                self.violation(id, &format!("hides a removal from a blocked user: {peer}"));
+            }
         }
     }
 

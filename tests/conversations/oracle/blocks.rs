@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Whether the device knows of a block that nobody has lifted.
-    pub(super) fn is_blocking(&self, id: Id, peer: User) -> bool {
+    pub(crate) fn is_blocking(&self, id: Id, peer: User) -> bool {
         let known = self.known_block(id, peer);
         let decisions = self.ledger.relation(self.user(id), peer).blocks;
         let is_lifted = decisions.iter().any(|later| later.at > known.at && !later.is_blocked);

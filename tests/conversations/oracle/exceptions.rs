@@ -77,7 +77,7 @@ impl World {
             Some(Received::Held(_)) if sender.user == recipient.user => sender.removed.is_none(),
             Some(Received::Held(_)) => !knows_sender,
             Some(Received::Refused(Reason::Blocked)) => true,
-            // A former device is asked for no resend, so the ledger has not seen the session's loss.
+            // A former device is asked for no resend, so the ledger has not seen the loss.
             Some(Received::Refused(Reason::NotListed))
                 if self.has_lost_sessions(written.from) || self.has_lost_sessions(owed.to) =>
             {

@@ -76,7 +76,7 @@ pub enum Error {
     UnknownMessage,
     /// The user has other devices, and this one is not on their list: it is new, or was removed.
     #[error(
-        "this device is not on its user's list; pair it with the first device or, if that one is lost, reset the account key under a new device id"
+        "this device is not on its user's list; pair it with the first device or, if that one is lost, reset the account key"
     )]
     NotPaired,
     /// The servers have writes or prekeys of this device that the folder does not know, so the
@@ -88,7 +88,7 @@ pub enum Error {
     RestoredCopy,
     /// Another installation has registered under this device's id.
     #[error(
-        "another installation is registered under this device id; pair this one, or use another id"
+        "another installation is registered under this device id; pair this one, use another id, or reset the account key with a token that allows it"
     )]
     DeviceIdTaken,
     /// The call needs the account key. Only the user's first device has it, or the device that has

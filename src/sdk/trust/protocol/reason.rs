@@ -80,7 +80,7 @@ pub enum Reason {
     NewerVersion,
     /// The servers no longer have the account of a known user: it was erased, or an operator has
     /// removed all its devices. The message waits, because the user may register again.
-    #[error("the recipient's account no longer exists; the message waits in case it comes back")]
+    #[error("the recipient's account no longer exists")]
     AccountGone,
     /// The user's account key has changed since the message was written, and
     /// `Config::carry_over_messages` is off. Send it again, with a new id, if the holder of the new

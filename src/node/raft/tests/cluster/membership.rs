@@ -168,6 +168,9 @@ async fn the_last_founder_finds_the_members_after_it_has_lost_its_state() {
         let activate = MembershipChange::Activate { nodes: [node].into() };
         change_membership(&cluster.nodes[&old[0]], activate).await.unwrap();
     }
+    // The new nodes know only the address of node 1, until they have the list of members.
+    cluster.wait("all know five members", |node| node.status().members.len() == 5).await;
+
     let drain = MembershipChange::Drain { nodes: old.into(), is_forced: true };
     change_membership(&cluster.nodes[&old[0]], drain).await.unwrap();
     let drained = old.map(|node| cluster.nodes.remove(&node).unwrap());

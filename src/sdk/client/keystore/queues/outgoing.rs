@@ -360,6 +360,15 @@ impl<'a> Tx<'a> {
         self.run(sql, params![delivery.message_row_id, delivery.target.user().as_str()]).map(drop)
     }
 
+    /// Deletes the deliveries of the same message to the user's other devices, unless they have
+    /// been transmitted.
+    pub(crate) fn delete_unsent_siblings(self, delivery: &Delivery) -> Result<()> {
+        let sql = "DELETE FROM delivery
+             WHERE message = ?1 AND +user = ?2 AND number != ?3 AND first_sent_ms IS NULL";
+        let user = delivery.target.user().as_str();
+        self.run(sql, params![delivery.message_row_id, user, delivery.row_id]).map(drop)
+    }
+
     /// Deletes a delivery, and erases the message's payload if it has no other open delivery.
     pub(crate) fn complete(self, delivery: &Delivery) -> Result<()> {
         self.run("DELETE FROM delivery WHERE number = ?1", [delivery.row_id])?;

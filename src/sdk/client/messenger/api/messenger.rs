@@ -10,10 +10,9 @@ use std::{
 use futures_util::future::{Either, select};
 use oncekey_http::{Patience, Transport};
 use oncekey_types::{TextError, TimestampMs, UserId};
-use oncekey_x3dh::Address;
+use oncekey_x3dh::{Address, keys::AccountPublic};
 use parking_lot::Mutex;
 
-use super::sync::Pairing;
 use crate::{
     flows::{
         Config, Core, Directory, Fetcher, Flow, NewDevice, Publisher, Refiller, blocking,
@@ -64,6 +63,13 @@ pub struct Messenger {
     /// because the device was not paired.
     pub(super) unpaired: Mutex<Option<Pairing>>,
     _folder_lock: FolderLock,
+}
+
+/// The facts that a pairing changes on the new device.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Pairing {
+    pub(super) verified_account: Option<AccountPublic>,
+    pub(super) is_listed: bool,
 }
 
 /// Where the device in a folder comes from.

@@ -11,20 +11,12 @@ use oncekey_api::keys::KeyCounts;
 use oncekey_http::runtime::timeout;
 use oncekey_trust::protocol::DeviceListRefused;
 use oncekey_types::TimestampMs;
-use oncekey_x3dh::keys::AccountPublic;
 
-use super::{Messenger, lookups::Wait};
+use super::{Messenger, lookups::Wait, messenger::Pairing};
 use crate::{
     flows::{Flow, ListError, PollOutcome, Pools, Rotation, WriteError, own_list},
     messenger::Error,
 };
-
-/// The facts that a pairing changes on the new device.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) struct Pairing {
-    verified_account: Option<AccountPublic>,
-    is_listed: bool,
-}
 
 impl Messenger {
     /// Runs all periodic work that is due, and returns the time after which to call it again: at

@@ -4,6 +4,8 @@
 //! the laptop may also have been stolen, and no recipient can tell when a message was written. So
 //! it reaches the application as a [`FormerDeviceMessage`](crate::FormerDeviceMessage), and has no
 //! other effect.
+//!
+//! The receipts of such a device count in one case: they keep a message from a new account key.
 
 use oncekey_trust::{
     Gate, Traffic,
@@ -55,6 +57,9 @@ impl Step<'_> {
         body: Body,
         handshake: Option<NewHandshake>,
     ) -> Result<Received> {
+        if let Body::Reply { receipts, .. } = &body {
+            self.apply_former_receipts(from, receipts)?;
+        }
         let Body::Message { transmission, ciphertext } = body else {
             return self.refuse(Traffic::Control, Reason::NotListed);
         };

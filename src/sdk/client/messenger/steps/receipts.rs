@@ -111,6 +111,24 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Confirms the messages that a former device had received before its user's account key
+    /// changed, so that the new key does not get them. Its other receipts may be a thief's, and
+    /// are ignored.
+    pub(super) fn apply_former_receipts(
+        &self,
+        peer: &PeerDevice,
+        receipts: &[MessageId],
+    ) -> Result<()> {
+        let receipts = receipts.iter().copied().take(RECEIPTS_MAX);
+        for delivery in self.tx.deliveries_to(peer, receipts)? {
+            if delivery.predates_account_key {
+                self.tx.delete_unsent_siblings(&delivery)?;
+                self.confirm(&delivery)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Schedules the retransmission of the messages that `peer` could not decrypt, and stops
     /// sending in the sessions that they had used.
     pub(super) fn apply_resend_requests(

@@ -173,7 +173,7 @@ impl Step<'_> {
     }
 
     /// Shows the message of a device that its user no longer has, and which may be a thief's. Its
-    /// sync message and its acks are ignored, and it gets no receipt.
+    /// sync message is ignored, and it gets no receipt.
     pub(super) fn show_from_former(
         &self,
         gate: &Gate,
@@ -181,6 +181,8 @@ impl Step<'_> {
         transmission: Transmission,
         payload: Payload,
     ) -> Result<Received> {
+        self.apply_former_receipts(from, &payload.acks.receipts)?;
+
         let earlier = self.tx.arrival(from, transmission.id)?;
         if earlier.as_ref().is_some_and(|earlier| earlier.state == ArrivalState::Decrypted) {
             return Ok(Received::Duplicate);

@@ -76,6 +76,26 @@ async fn a_new_key_gets_no_delivered_message_and_the_others_only_if_they_are_car
     }
 }
 
+#[tokio::test]
+async fn a_new_key_gets_no_message_whose_receipt_has_waited_in_the_mailbox() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "read").await;
+    world.post(&alice).await;
+    world.collect(&bob).await;
+    world.post(&bob).await;
+
+    world.pass(8 * HOUR);
+    let thief = reinstall(&world, "bob/9").await;
+    alice.devices("bob").await.unwrap();
+    world.collect(&alice).await;
+    accept_new_key(&alice).await;
+    world.write(&alice, "bob", "new").await;
+    world.settle(&[&alice, &thief]).await;
+    assert_eq!(read(&thief).await, ["alice: new"]);
+    assert_eq!(read(&alice).await.len(), 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_new_laptop_gets_its_contacts_without_any_wait() {
     let world = World::new();
