@@ -3,7 +3,7 @@
 //! Nothing is repaired before the verdict: devices come online, users accept true account keys, and
 //! time passes.
 
-use oncekey_client::{Preset, Reason, Received, Verification};
+use oncekey_client::{Error, Preset, Reason, Received, Verification};
 
 use crate::{
     clock::{DAY, HOUR, MINUTE},
@@ -75,8 +75,12 @@ impl World {
         let written = &self.ledger.messages[&owed.message];
         let is_strict = |id: Id| self.installs[id].preset == Preset::SecurityFirst;
         let is_unsent = self.senders_reason(owed).await == Some(Reason::AccessKeyRefused);
-        let is_held =
-            written.deliveries[&owed.to].received == Some(Received::Held(Reason::AccessKeyRefused));
+        let is_held = match written.deliveries[&owed.to].received {
+            Some(Received::Held(Reason::AccessKeyRefused)) => true,
+            // The reason may have changed since `receive` has returned it.
+            Some(Received::Held(_)) => self.is_refused(owed.to, self.user(written.from)).await,
+            _ => false,
+        };
         is_strict(written.from) && is_unsent || is_strict(owed.to) && is_held
     }
 
@@ -103,8 +107,11 @@ impl World {
     /// Whether a device says that it cannot look `peer` up. The threat model names this limit of
     /// devices without the fallback to their token.
     async fn is_refused(&self, id: Id, peer: &str) -> bool {
-        let devices = self.messenger(id).devices(peer).await.unwrap_or_default();
-        devices.iter().any(|device| device.unusable == Some(Reason::AccessKeyRefused))
+        let refused = Reason::AccessKeyRefused;
+        match self.messenger(id).devices(peer).await {
+            Ok(devices) => devices.iter().any(|device| device.unusable == Some(refused)),
+            Err(error) => matches!(error, Error::KeysUnavailable(reason) if reason == refused),
+        }
     }
 
     async fn check_that_lies_come_to_light(&mut self) {

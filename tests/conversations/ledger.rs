@@ -116,6 +116,8 @@ pub(crate) struct Relation {
     pub(crate) has_resolved: bool,
     pub(crate) has_verified: bool,
     pub(crate) has_rejected: bool,
+    /// A device has forgotten the peer during a block, and so cannot pass that block on.
+    pub(crate) has_forgotten_block: bool,
     pub(crate) acceptances: Vec<Acceptance>,
     pub(crate) blocks: Vec<BlockDecision>,
     /// The application has named the peer on a device that may lack the peer's access key.

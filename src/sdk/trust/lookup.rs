@@ -103,6 +103,14 @@ impl Access {
         self.shared.filter(|_| self.refusal.is_none())
     }
 
+    /// The key for the local user's other devices. They also get a refused key, because a device
+    /// without any key asks with its token. But it gets the lowest rank, so that it displaces no
+    /// key that works.
+    pub(crate) fn to_sync(&self) -> Option<SharedAccessKey> {
+        let lowest = |key| SharedAccessKey { key, list: Seq(0), version: 0 };
+        self.usable().or(self.key().map(lowest))
+    }
+
     pub(crate) fn is_older_than(&self, new: SharedAccessKey) -> bool {
         let rank = |shared: SharedAccessKey| (shared.list, shared.version, *shared.key.as_bytes());
         self.shared.map(rank) < Some(rank(new))

@@ -224,7 +224,7 @@ impl TrustRecord {
     pub fn statements(&self) -> Statements {
         Statements {
             decisions: self.decisions,
-            access_key: self.access.usable(),
+            access_key: self.access.to_sync(),
             own: self.vouches.own,
             relayed: self.vouches.to_relay(),
             question: self.offered().map(|value| Register { clock: self.account_clock(), value }),

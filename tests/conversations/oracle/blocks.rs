@@ -42,7 +42,12 @@ impl World {
         }
 
         let is_outdated = |peer: &User| {
-            self.known_block(id, peer).is_blocked != self.last_block(self.user(id), peer).is_blocked
+            let user = self.user(id);
+            let has_never_heard = !self.installs[id].memory.blocks.contains_key(peer);
+            if has_never_heard && self.ledger.relation(user, peer).has_forgotten_block {
+                return false;
+            }
+            self.known_block(id, peer).is_blocked != self.last_block(user, peer).is_blocked
         };
         USERS.into_iter().chain([UNKNOWN_SENDER]).filter(is_outdated).collect()
     }

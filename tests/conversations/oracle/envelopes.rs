@@ -67,8 +67,12 @@ impl World {
             self.violation(from, &format!("sends a delivered message to a new key: {message}"));
         }
 
-        let is_for_other_key = written.account_keys.get(peer).is_some_and(|old| Some(*old) != key);
-        if sender.preset == Preset::SecurityFirst && is_for_other_key {
+        // A sender who has not noticed a reset yet writes to the older key.
+        let age = |key| self.ledger.account_keys.iter().position(|known| Some(*known) == key);
+        let is_newer_key =
+            written.account_keys.get(peer).is_some_and(|old| age(Some(*old)) < age(key));
+        let is_second_key = written.sent_to.contains(peer) && !has_reached_key;
+        if sender.preset == Preset::SecurityFirst && (is_newer_key || is_second_key) {
             self.violation(from, &format!("carries a message over to a new key: {message}"));
         }
     }

@@ -4,7 +4,6 @@ use oncekey_client::{Envelope, TrustEvent, TrustEventKind};
 use oncekey_types::DeviceId;
 
 use crate::{
-    clock::START,
     ledger::{Acceptance, Cause, Id, User},
     servers::Log,
     world::{World, user_named},
@@ -33,10 +32,11 @@ impl World {
         let has_left = |device| installs(device).iter().any(|id| !self.installs[*id].is_current());
         let is_rolled_back = self.ledger.rolled_back.contains(peer);
 
-        // A device with a wrong date must refuse the dated signatures of the witnesses.
+        // Being offline excuses no warning. But a device with a wrong date must refuse the dated
+        // signatures of the witnesses.
         let install = &self.installs[id];
-        let may_lack_proof = self.log == Log::Witnessed
-            && (install.last_failure >= START || install.had_wrong_clock);
+        let may_lack_proof =
+            self.log == Log::Witnessed && (install.has_met_bad_servers || install.had_wrong_clock);
 
         // One device of the user may have met the peer before a reset, and another one after it.
         let may_have_two_keys = has(Cause::NewAccountKey)

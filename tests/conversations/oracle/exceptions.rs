@@ -74,15 +74,15 @@ impl World {
         let needs_sender = match delivery.received {
             None | Some(Received::ResendRequested) => true,
             Some(_) if delivery.has_lost_session => true,
-            Some(Received::Held(_)) if sender.user == recipient.user => sender.removed.is_none(),
-            Some(Received::Held(_)) => !knows_sender,
             Some(Received::Refused(Reason::Blocked)) => true,
             // A former device is asked for no resend, so the ledger has not seen the loss.
-            Some(Received::Refused(Reason::NotListed))
+            Some(Received::Refused(Reason::NotListed) | Received::Held(_))
                 if self.has_lost_sessions(written.from) || self.has_lost_sessions(owed.to) =>
             {
                 true
             }
+            Some(Received::Held(_)) if sender.user == recipient.user => sender.removed.is_none(),
+            Some(Received::Held(_)) => !knows_sender,
             Some(Received::Refused(_)) => {
                 self.ledger.relation(recipient.user, sender.user).may_be_deceived
             }

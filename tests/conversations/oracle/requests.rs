@@ -29,6 +29,7 @@ impl World {
         if !conditions.are_tolerated() {
             self.installs[id].last_failure = self.now();
         }
+        self.installs[id].has_met_bad_servers |= conditions.may_spoil_replies();
         if !self.installs[id].is_honest() {
             return;
         }
@@ -65,6 +66,7 @@ impl World {
             LieKind::FalseKeys if !requires_proof => {
                 self.ledger.relation_mut(self.user(id), lie.about).may_be_deceived = true;
             }
+            LieKind::FalseOwnAccount => self.installs[id].has_lost_writes = true,
             LieKind::OldDeviceList => {
                 self.ledger.rolled_back.insert(lie.about);
             }
@@ -82,6 +84,9 @@ impl World {
             // The ending checks that these do not last.
             Error::KeysUnavailable(_) | Error::AccountMismatch => true,
             Error::Servers { .. } if self.ledger.lost_resets.contains(install.user) => true,
+            Error::Servers { .. } if error.to_string().contains("unknown_device") => {
+                is_failing || install.has_lost_writes
+            }
             Error::Servers { is_retryable, .. } => {
                 is_failing || *is_retryable && self.log == Log::Witnessed
             }

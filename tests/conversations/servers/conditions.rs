@@ -71,6 +71,11 @@ impl Conditions {
         }
     }
 
+    /// Whether the device gets replies, but from servers that lie or have no quorum.
+    pub(crate) fn may_spoil_replies(self) -> bool {
+        self.lie.is_some() || matches!(self.outage, Some(Outage::CutOffWith(_)))
+    }
+
     /// Whether the device reaches an honest cluster that has a quorum. Then nothing may fail.
     pub(crate) fn are_tolerated(self) -> bool {
         let has_quorum = matches!(self.outage, None | Some(Outage::OneNode(_) | Outage::AllBut(_)));

@@ -32,6 +32,9 @@ pub(super) async fn forget(world: &mut World, id: Id, other: Id) {
 fn note_forgetting(world: &mut World, id: Id, peer: User) {
     let devices = world.select(|install| install.user == peer);
     world.allow_name(world.user(id), peer);
+    let is_blocked = world.known_block(id, peer).is_blocked;
+    world.ledger.relation_mut(world.user(id), peer).has_forgotten_block |= is_blocked;
+
     let memory = &mut world.installs[id].memory;
     for users in [&mut memory.pinned, &mut memory.verified, &mut memory.deceived_about] {
         users.remove(peer);

@@ -65,6 +65,8 @@ pub(crate) struct Pong {
     pub(crate) fitness: Fitness,
     /// Whether the node's disk has no room for new keys.
     pub(crate) is_in_reserve: bool,
+    /// That of the ping, so that a node also notices if only the large packets to it are lost.
+    pub(crate) padding: Padding,
 }
 
 /// The role that a live node is able to take.

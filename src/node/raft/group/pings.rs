@@ -4,7 +4,8 @@
 //! at the same rate from any distance, and a node counts as lost when they stop, not when one of
 //! them is slow. The time for connecting does not count as silence.
 //!
-//! One ping each second has [`Padding`]. If it is lost, TCP holds back all later pings.
+//! One ping each second has [`Padding`], and so has its reply. If either is lost, TCP holds back
+//! all later ones.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -140,7 +141,7 @@ impl Pinger {
             tokio::select! {
                 biased;
                 Some((sent, reply)) = pings.next() => match reply {
-                    Ok(Pong { leads, progress, neighbours, fitness, is_in_reserve }) => {
+                    Ok(Pong { leads, progress, neighbours, fitness, is_in_reserve, .. }) => {
                         let sample = Instant::elapsed(&sent);
                         let round_trip =
                             estimate.map_or(RoundTrip::new(sample), |last| last.with(sample));

@@ -94,7 +94,7 @@ impl PeerService {
 
     /// Answers a ping. A node that is still starting says that it leads nothing and is not fit to
     /// lead.
-    fn pong(&self, from: NodeId) -> Pong {
+    fn pong(&self, from: NodeId, Ping(padding): Ping) -> Pong {
         let progress = self.identity.progress();
         let Some(groups) = self.started.get().map(|started| &started.groups) else {
             return Pong {
@@ -103,6 +103,7 @@ impl PeerService {
                 neighbours: Neighbours::new(),
                 fitness: Fitness::Follower,
                 is_in_reserve: false,
+                padding,
             };
         };
 
@@ -110,7 +111,7 @@ impl PeerService {
         let leads = groups.led().collect();
         let neighbours = groups.liveness.neighbours();
         let is_in_reserve = groups.disk.is_in_reserve();
-        Pong { leads, progress, neighbours, fitness: groups.fitness(), is_in_reserve }
+        Pong { leads, progress, neighbours, fitness: groups.fitness(), is_in_reserve, padding }
     }
 
     /// Returns the integrity state of a group, which need not have started. Refuses ids that no
@@ -140,7 +141,7 @@ impl PeerService {
 impl Service for PeerService {
     fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
-            Ping::KIND => request.answer(|_: Ping| ready(Ok(self.pong(from)))),
+            Ping::KIND => request.answer(|ping| ready(Ok(self.pong(from, ping)))),
             KeepAlive::KIND => request.answer(|_: KeepAlive| ready(Ok(()))),
             ListPeers::KIND => request.answer(|_: ListPeers| ready(Ok(self.pool.peers()))),
             OpenSnapshot::KIND => request.answer(|request| self.open_snapshot(from, request)),

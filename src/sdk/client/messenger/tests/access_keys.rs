@@ -138,6 +138,23 @@ async fn an_old_contact_code_works_and_a_first_message_with_an_old_key_is_read()
 }
 
 #[tokio::test]
+async fn without_the_fallback_a_new_device_does_not_ask_about_a_contact_whose_key_is_refused() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let alice = world.without_fallback(alice).await;
+    bob.rotate_access_key().await.unwrap();
+    world.pass(HOUR);
+    alice.devices("bob").await.unwrap();
+
+    let laptop = world.without_fallback(world.pair(&alice, "alice/2").await).await;
+    let refused = async {
+        let waiting = world.write(&laptop, "bob", "hello").await;
+        assert_eq!(waiting, unsent("bob", Reason::AccessKeyRefused));
+    };
+    assert_eq!(identified_requests(&world, "bob", refused).await, 0);
+}
+
+#[tokio::test]
 async fn without_the_fallback_a_refused_key_stops_sending_but_not_reading() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
