@@ -395,7 +395,7 @@ async fn a_user_who_lost_the_account_key_resets_it_when_the_operator_allows_it()
 
 #[tokio::test]
 async fn a_user_resets_the_account_key_at_an_open_cluster() -> Result<()> {
-    let cluster = small().set("policy.account_key_reset_wait_ms", 0).start().await?;
+    let cluster = small().start().await?;
     let homes = tempfile::tempdir()?;
     let alice = Terminal::published(&cluster, homes.path().join("alice"), "alice").await?;
     let bob = Terminal::published(&cluster, homes.path().join("bob"), "bob").await?;

@@ -35,7 +35,7 @@ async fn the_npm_package_does_what_its_readme_says() -> Result<()> {
 #[ignore = "needs the projects of `cargo xtask languages`"]
 async fn every_button_of_the_example_chat_works_although_the_leader_is_killed() -> Result<()> {
     let nodes = oncekey_harness::builder().set("http.allowed_origins", vec!["*"]);
-    let mut cluster = nodes.start().await?;
+    let mut cluster = nodes.set("policy.account_key_reset_wait_ms", 3_600_000).start().await?;
     let mut server = Node.command("example/server")?;
     server.arg("0").env("ONCEKEY_ENDPOINTS", cluster.endpoints().join(","));
     let mut server = server.stdout(Stdio::piped()).spawn()?;
