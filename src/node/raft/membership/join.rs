@@ -275,9 +275,9 @@ impl Joining {
 
     /// The newest list of members in the `replies` that this node can trust.
     ///
-    /// A valid certificate does not make a node a member, and whoever has one could otherwise list
-    /// itself and read this node's replicas. So a list counts only if it comes from a node that we
-    /// have known as a member, or if two nodes with different certificates send it.
+    /// Any node with a valid certificate could send a list that names itself, and then read this
+    /// node's replicas. So a list counts only if it comes from a node that we have known as a
+    /// member, or if two nodes with different certificates send it.
     fn confirmed_list<'a>(&self, replies: &'a Replies) -> Option<&'a MemberList> {
         let is_removed = |node| self.pool.known_members.lookup(node) == MemberLookup::Removed;
         let lists = replies.by.iter().filter_map(|(node, reply)| match reply {

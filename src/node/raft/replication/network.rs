@@ -317,8 +317,9 @@ impl GroupClient {
                 return response;
             }
 
-            tokio::time::sleep((began.elapsed() / 8).clamp(BACKLOG_PAUSE_MIN, BACKLOG_PAUSE_MAX))
-                .await;
+            // The pause grows with the wait, so that a lasting backlog costs few requests.
+            let pause = (began.elapsed() / 8).clamp(BACKLOG_PAUSE_MIN, BACKLOG_PAUSE_MAX);
+            tokio::time::sleep(pause).await;
             append = Append { group: self.group, rpc: poll.clone() };
         }
     }

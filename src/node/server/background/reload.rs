@@ -30,7 +30,8 @@ pub(crate) async fn watch(
         }
 
         let blocking = &app.node.environment().blocking;
-        let (app, file) = (Arc::clone(&app), file.clone());
+        let app = Arc::clone(&app);
+        let file = file.clone();
         if blocking.run(move || reload(&app, file.as_ref())).await.is_err() {
             tracing::error!("reloading certificates and backend keys failed");
         }
