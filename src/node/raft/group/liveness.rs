@@ -73,7 +73,7 @@ pub(crate) struct Pong {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Fitness {
     Leader,
-    /// The node is starting, is catching up, reaches no other node, or has a
+    /// The node is starting, is catching up, reaches no other node, was slow as a leader, or has a
     /// [local alarm](crate::GroupAlarm::is_local).
     Follower,
     /// Its disk hangs or is too full for more entries, so its replicas are as good as gone.

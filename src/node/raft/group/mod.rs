@@ -8,6 +8,7 @@ pub(crate) mod forwarder;
 pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod monitor;
+mod pace;
 pub(crate) mod pings;
 mod queue;
 pub(crate) mod raft_group;

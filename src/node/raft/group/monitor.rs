@@ -40,10 +40,15 @@ use crate::{
         compare,
         elections::{ElectionPriority, ElectionTimer},
         liveness::Liveness,
+        pace::{Pace, STANDBY_AFTER_SLOWNESS},
         raft_group::{Destination, Group},
         snapshots,
     },
-    replication::{backlog::WorkStatus, integrity::Condition, types::TypeConfig},
+    replication::{
+        backlog::WorkStatus,
+        integrity::Condition,
+        types::{TypeConfig, is_quorum},
+    },
 };
 
 /// The longest interval between checks. With the default timing, they coincide with the pings.
@@ -161,6 +166,7 @@ struct Monitor {
     uncommitted: Stall,
     /// How long this replica has lagged behind its leader.
     lags: Stall,
+    pace: Pace,
     /// When a live leader was last seen, or else when the node started.
     leader_seen: Instant,
     /// When this node became a member, as far as it knows.
@@ -183,6 +189,7 @@ impl Monitor {
             commits: Stall::default(),
             uncommitted: Stall::default(),
             lags: Stall::default(),
+            pace: Pace::new(),
             leader_seen: now,
             joined: now,
             heartbeat_at: now,
@@ -233,6 +240,7 @@ impl Monitor {
         }
         *self.group.alarm.lock() = alarm;
 
+        self.check_pace(&metrics);
         self.update_is_stuck(&metrics);
         self.update_destination();
 
@@ -370,6 +378,36 @@ impl Monitor {
     fn is_behind(&mut self) -> bool {
         let status = WorkStatus { is_waiting: self.is_lagging(), progress: 0 };
         self.lags.check(status) > self.stall_max()
+    }
+
+    /// Puts this node on standby if it is a slow leader, and the other voters can do without it.
+    ///
+    /// They cannot while one of three is on standby itself. So leadership does not go round in
+    /// circles when all nodes are slow.
+    fn check_pace(&mut self, metrics: &RaftMetrics<TypeConfig>) {
+        let group = &self.group;
+        if !group.leads() || group.was_slow() {
+            self.pace = Pace::new();
+            return;
+        }
+
+        let liveness = &group.liveness;
+        let applied = metrics.last_applied.map(|log_id| log_id.index);
+        let round_trip =
+            liveness.round_trip_among(metrics.membership_config.voter_ids(), |each| each.least);
+        if !self.pace.is_slow(metrics.last_log_index, applied, round_trip) {
+            return;
+        }
+
+        let is_fit = |voter| liveness.is_alive(voter) && !liveness.cannot_lead(voter);
+        if is_quorum(is_fit, metrics.membership_config.membership().get_joint_config()) {
+            *group.found_slow.lock() = Some(Instant::now());
+            tracing::warn!(
+                shard = %group.name(),
+                standby = ?STANDBY_AFTER_SLOWNESS,
+                "this node commits slowly, so it lets others lead; check its link, disk and CPU"
+            );
+        }
     }
 
     /// Updates [`Group::is_stuck`].

@@ -28,6 +28,7 @@ use crate::{
     group::{
         alarm::GroupAlarm,
         liveness::{Liveness, ReadPoint},
+        pace::STANDBY_AFTER_SLOWNESS,
         replica::Replica,
     },
     replication::{
@@ -87,6 +88,8 @@ pub(crate) struct Group {
     pub(crate) alarm: Mutex<Option<GroupAlarm>>,
     /// Whether entries have waited for seconds, and none was committed.
     pub(crate) is_stuck: AtomicBool,
+    /// When the `monitor` has last found this node too slow as the leader.
+    pub(crate) found_slow: Mutex<Option<Instant>>,
     pub(crate) freshness: Mutex<Freshness>,
     /// The last term whose leader has transferred leadership to another node.
     pub(crate) transferred_term: AtomicU64,
@@ -241,6 +244,11 @@ impl Group {
     pub(super) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
         let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
+    }
+
+    /// Whether this node was recently found too slow to lead this group.
+    pub(crate) fn was_slow(&self) -> bool {
+        self.found_slow.lock().is_some_and(|at| at.elapsed() < STANDBY_AFTER_SLOWNESS)
     }
 
     /// Compares a recent checksum of this replica with those of the voters, and updates its

@@ -134,16 +134,16 @@ impl Groups {
     }
 
     /// Judges whether this node is fit to lead. It is fit if it reaches another node, has no local
-    /// alarm, and none of its replicas lags. Lag in one group matters to all, because catching up
-    /// can saturate the node's link or disk, and requests for the groups that it leads would wait
-    /// behind that traffic.
+    /// alarm, was not slow as a leader, and none of its replicas lags. Lag in one group matters to
+    /// all, because catching up can saturate the node's link or disk, and requests for the groups
+    /// that it leads would wait behind that traffic.
     pub(crate) fn fitness(&self) -> Fitness {
         if self.shards.iter().any(|shard| self.is_out_of_space(shard.id())) {
             return Fitness::Stalled;
         }
 
-        let mut fitness =
-            if self.liveness.reaches_nobody() { Fitness::Follower } else { Fitness::Leader };
+        let is_unfit = self.liveness.reaches_nobody() || self.all().any(|group| group.was_slow());
+        let mut fitness = if is_unfit { Fitness::Follower } else { Fitness::Leader };
         for alarm in self.all().filter_map(|group| group.alarm()) {
             if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
                 return Fitness::Stalled;

@@ -304,6 +304,7 @@ impl GroupBuilder {
             destination: watch::Sender::default(),
             alarm: Mutex::default(),
             is_stuck: false.into(),
+            found_slow: Mutex::default(),
             freshness: Mutex::default(),
             transferred_term: AtomicU64::default(),
         }))

@@ -136,3 +136,17 @@ impl Backends {
         Ok(hash)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reload_does_not_remove_the_last_key() {
+        let key = format!("{BACKEND_KEY_PREFIX}secret");
+        let backends = Backends::new(&[Sha256::digest(&key).into()]);
+
+        assert!(backends.replace(&[]).is_err());
+        assert!(backends.check_key(&key).is_ok());
+    }
+}

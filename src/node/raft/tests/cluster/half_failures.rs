@@ -228,6 +228,35 @@ async fn hang_disk_of_leader(disk: Resource, alarm: GroupAlarm) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_leader_that_commits_slowly_lets_another_node_lead() {
+    let mut cluster = Cluster::planned(3, 1000);
+    let (set_delay, delay) = watch::channel(Duration::ZERO);
+    let mut config = cluster.config(LEADER);
+    config.environment.disks = Disks::Simulated(SimDisks::new());
+    config.environment.blocking = Blocking::Inline(Arc::new(move |resource| {
+        let delay = if resource == Resource::State { *delay.borrow() } else { Duration::ZERO };
+        tokio::time::sleep(delay).boxed()
+    }));
+    cluster.start_with(config).await;
+    for node in OTHERS {
+        cluster.start_node(node).await;
+    }
+    cluster.formed().await;
+    let follower = &cluster.nodes[&OTHERS[0]];
+    submit(follower, register()).await;
+    let id = led_by(&cluster, LEADER).await;
+
+    // That is too short for the alarm about a disk that hangs.
+    set_delay.send_replace(Duration::from_millis(1500));
+    let deadline = Instant::now() + DEADLINE;
+    while shard(follower, id).leader.is_none_or(|leader| leader == LEADER) {
+        assert!(Instant::now() < deadline, "the slow node keeps leading");
+        let _ = try_submit(follower, register()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_behind_in_one_shard_hands_over_the_others() {
     let linked = Linked::start().await;
     let slow = OTHERS[0];
