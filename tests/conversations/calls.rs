@@ -88,7 +88,6 @@ impl World {
             has_leaked_key: false,
             last_failure: TimestampMs(0),
             has_met_bad_servers: false,
-            has_lost_writes: false,
             last_requests: 0,
             saved: None,
             restores: 0,

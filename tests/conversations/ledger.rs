@@ -31,6 +31,8 @@ pub(crate) struct Ledger {
     pub(crate) ciphertexts: BTreeMap<Vec<u8>, Vec<(Ciphertext, u32)>>,
     /// The session in which each message first went to each device.
     pub(crate) first_sessions: BTreeMap<(MessageId, Id), SessionId>,
+    /// The sessions that one of their devices has ended, or had when it was restored.
+    pub(crate) lost_sessions: BTreeSet<SessionId>,
     /// The sessions that an attacker has begun with a leaked identity key.
     pub(crate) forged_sessions: BTreeSet<SessionId>,
     /// The devices that may hold a message in the name of a user. They look that user up for the
@@ -190,6 +192,8 @@ pub(crate) struct Written {
 #[derive(Default, Debug)]
 pub(crate) struct Delivery {
     pub(crate) first_sent: Option<TimestampMs>,
+    /// The session of its last transmission.
+    pub(crate) session: Option<SessionId>,
     /// What `receive` has last done with an intact envelope.
     pub(crate) received: Option<Received>,
     pub(crate) received_at: TimestampMs,

@@ -79,8 +79,6 @@ pub(crate) struct Install {
     pub(crate) last_failure: TimestampMs,
     /// Whether it has reached servers that lie or have no quorum.
     pub(crate) has_met_bad_servers: bool,
-    /// Whether lying servers have put its writes into an attacker's account.
-    pub(crate) has_lost_writes: bool,
     /// How many requests its last call has made, unless that was interrupted.
     pub(crate) last_requests: usize,
     pub(crate) saved: Option<Saved>,

@@ -394,6 +394,36 @@ async fn a_user_who_lost_the_account_key_resets_it_when_the_operator_allows_it()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_reinstall_is_one_call_that_also_removes_the_other_devices() -> Result<()> {
+    let cluster = small().authenticated().start().await?;
+    let homes = tempfile::tempdir()?;
+    let home = |name: &str| homes.path().join(name);
+    let carol = Terminal::published(&cluster, home("carol"), "carol").await?;
+    let lost = Terminal::published(&cluster, home("lost"), "mia").await?;
+    let laptop = Terminal { token: lost.token.clone(), ..Terminal::new(&cluster, home("laptop")) };
+    laptop.good(&["new", "--user", "mia", "--device", "2"]).await?;
+    lost.good(&["add", laptop.good(&["pair"]).await?.trim()]).await?;
+    laptop.good(&["sync"]).await?;
+    carol.good(&["safety-number", "mia"]).await?;
+
+    let mut phone = Terminal { token: lost.token.clone(), ..Terminal::new(&cluster, home("new")) };
+    phone.good(&["new", "--user", "mia", "--device", "3"]).await?;
+    phone.run(&["reset-account-key"]).await?.ending(1)?;
+    let verified = Claims { scope: "oncekey:reset-account-key".to_owned(), ..Claims::new("mia") };
+    phone.token = cluster.issuer().map(|issuer| issuer.token(&verified));
+    phone.good(&["reset-account-key"]).await?;
+
+    phone.token = lost.token.clone();
+    phone.good(&["send", "carol", "it is me"]).await?;
+    carol.run(&["inbox"]).await?.ending(4)?.saying("mia has new keys")?;
+    carol.good(&["trust", "accept", &carol.last_event().await?]).await?;
+    carol.shows("mia: it is me").await?;
+    laptop.run(&["sync"]).await?.ending(1)?;
+    cluster.finish().await
+}
+
+#[tokio::test]
 async fn a_user_resets_the_account_key_at_an_open_cluster() -> Result<()> {
     let cluster = small().start().await?;
     let homes = tempfile::tempdir()?;

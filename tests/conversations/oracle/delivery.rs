@@ -6,7 +6,8 @@ use oncekey_client::{FormerDeviceMessage, Item, Message, UserId};
 
 use super::{Exception, Owed};
 use crate::{
-    ledger::{Cause, Delivery, Id, ShownTrust, User},
+    ledger::{Cause, Delivery, Id, Posted, ShownTrust, User},
+    packet::Body,
     world::{Owner, UNKNOWN_SENDER, World},
 };
 
@@ -32,6 +33,16 @@ impl World {
     pub(crate) fn note_lost_sessions(&mut self, id: Id, peer: User) {
         self.installs[id].memory.sessions.clear();
         self.ledger.causes.insert((self.user(id), Cause::LostSessions(id)));
+
+        for Posted { from, to, packet, .. } in &self.ledger.envelopes {
+            let is_between = |one, other: Id| one == id && self.installs[other].user == peer;
+            if let Body::Message { ciphertext, .. } = &packet.body
+                && (is_between(*from, *to) || is_between(*to, *from))
+            {
+                self.ledger.lost_sessions.insert(ciphertext.session);
+            }
+        }
+
         for written in self.ledger.messages.values_mut() {
             for (to, delivery) in &mut written.deliveries {
                 let is_outgoing = written.from == id && self.installs[*to].user == peer;

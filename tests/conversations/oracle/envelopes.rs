@@ -119,6 +119,9 @@ impl World {
         let now = self.now();
         if let Some(delivery) = self.ledger.delivery_mut(posted) {
             delivery.first_sent.get_or_insert(now);
+            if let Body::Message { ciphertext, .. } = &posted.packet.body {
+                delivery.session = Some(ciphertext.session);
+            }
         }
 
         let reader = &self.installs[posted.to];

@@ -43,6 +43,8 @@ impl World {
             && self.select(|install| install.user == self.user(id)).len() > 1
             && peer != self.user(id);
         let is_old_copy = self.ledger.causes.contains(&(self.user(id), Cause::OldFolder(id)));
+        let has_removed_device =
+            self.installs.iter().any(|own| own.user == install.user && own.removed.is_some());
 
         match event {
             _ if has(Cause::Attack) => true,
@@ -60,8 +62,7 @@ impl World {
                         || has(Cause::ForgedSession { from: id, to: other })
                 })
             }
-            // It is about the own devices, and blames nobody.
-            TrustEventKind::TrustRevised => true,
+            TrustEventKind::TrustRevised => has(Cause::NewAccountKey) || has_removed_device,
             TrustEventKind::Contradiction => is_rolled_back || may_lack_proof || may_have_two_keys,
             _ => false,
         }

@@ -71,13 +71,15 @@ impl World {
         let knows_sender = recipient.memory.met.contains(&written.from);
         let has_left_long_ago =
             sender.removed.is_some_and(|removed| delivery.received_at.since(removed) >= 30 * DAY);
+        let is_in_lost_session =
+            delivery.session.is_some_and(|session| self.ledger.lost_sessions.contains(&session));
         let needs_sender = match delivery.received {
             None | Some(Received::ResendRequested) => true,
             Some(_) if delivery.has_lost_session => true,
             Some(Received::Refused(Reason::Blocked)) => true,
             // A former device is asked for no resend, so the ledger has not seen the loss.
             Some(Received::Refused(Reason::NotListed) | Received::Held(_))
-                if self.has_lost_sessions(written.from) || self.has_lost_sessions(owed.to) =>
+                if is_in_lost_session =>
             {
                 true
             }
@@ -124,11 +126,6 @@ impl World {
         } else {
             None
         }
-    }
-
-    fn has_lost_sessions(&self, id: Id) -> bool {
-        let has_cause = |cause| self.ledger.causes.contains(&(self.user(id), cause));
-        has_cause(Cause::LostSessions(id)) || has_cause(Cause::OldFolder(id))
     }
 
     /// Whether `id` carries no message over to a new account key, and the key of `peer` has changed

@@ -66,7 +66,6 @@ impl World {
             LieKind::FalseKeys if !requires_proof => {
                 self.ledger.relation_mut(self.user(id), lie.about).may_be_deceived = true;
             }
-            LieKind::FalseOwnAccount => self.installs[id].has_lost_writes = true,
             LieKind::OldDeviceList => {
                 self.ledger.rolled_back.insert(lie.about);
             }
@@ -84,9 +83,6 @@ impl World {
             // The ending checks that these do not last.
             Error::KeysUnavailable(_) | Error::AccountMismatch => true,
             Error::Servers { .. } if self.ledger.lost_resets.contains(install.user) => true,
-            Error::Servers { .. } if error.to_string().contains("unknown_device") => {
-                is_failing || install.has_lost_writes
-            }
             Error::Servers { is_retryable, .. } => {
                 is_failing || *is_retryable && self.log == Log::Witnessed
             }

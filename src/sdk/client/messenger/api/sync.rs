@@ -193,6 +193,9 @@ impl Messenger {
     pub async fn rotate_access_key(&self) -> Result<(), Error> {
         self.ensure_published().await?;
         self.transaction(|step| step.generate_access_key()).await?;
+
+        // The servers take a key only from a device that they know, and a restore may have lost it.
+        Box::pin(self.publish()).await?;
         self.agree_on_access_key().await
     }
 
