@@ -13,7 +13,7 @@ use rustls::{
         ResolvesClientCert, Resumption, WantsClientCert,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature},
+    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature},
     pki_types::{
         CertificateDer, ServerName, UnixTime,
         pem::{self, PemObject as _},
@@ -187,19 +187,20 @@ fn finish(builder: ConfigBuilder<ClientConfig, WantsClientCert>) -> Arc<ClientCo
     Arc::new(config)
 }
 
-/// The cryptography of TLS, for clients and nodes alike. Its key exchange is not post-quantum.
+/// The cryptography of TLS, for clients and nodes alike.
 ///
-/// We leave the choice of algorithms to rustls, although its favourite curve, P-384, is slow.
-#[expect(deprecated, reason = "rustls prefers aws-lc, which takes minutes to build")]
+/// We leave the algorithms and their order to rustls. Its first choice for the key exchange is the
+/// hybrid X25519MLKEM768, so a recording stays secret from a later quantum computer. A peer without
+/// ML-KEM gets a curve.
 pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    aws_lc_rs::default_provider()
 }
 
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    #[expect(clippy::expect_used, reason = "ring has everything that TLS 1.3 asks for")]
+    #[expect(clippy::expect_used, reason = "aws-lc has everything that TLS 1.3 asks for")]
     ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&TLS13])
-        .expect("ring supports TLS 1.3")
+        .expect("aws-lc supports TLS 1.3")
 }
 
 /// Accepts one certificate and no other.

@@ -22,10 +22,21 @@ pub(crate) struct Packet {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Body {
-    Message { transmission: Transmission, ciphertext: Ciphertext },
-    Notice { transmission: Transmission },
-    Reply { receipts: Vec<MessageId>, unreadable: Vec<(MessageId, u32)>, answers: Vec<Ciphertext> },
-    Logout { messages: Vec<[u8; 16]> },
+    Message {
+        transmission: Transmission,
+        ciphertext: Ciphertext,
+    },
+    Notice {
+        transmission: Transmission,
+    },
+    Reply {
+        receipts: Vec<MessageId>,
+        unreadable: Vec<(MessageId, u32)>,
+        answer: Option<Ciphertext>,
+    },
+    Logout {
+        messages: Vec<[u8; 16]>,
+    },
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -79,7 +90,8 @@ impl Ciphertext {
     }
 
     pub(crate) fn nonce(&self) -> &[u8] {
-        &self.bytes[41..65]
+        let share_bytes = usize::from(u16::from_be_bytes([self.bytes[41], self.bytes[42]]));
+        &self.bytes[43 + share_bytes..][..24]
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn run(targets: &[String]) -> Result<NotRun> {
     Ok(Vec::new())
 }
 
-/// The build scripts of ring, SQLite and jemalloc compile C, which needs the SDK of the target. A
+/// The build scripts of aws-lc, SQLite and jemalloc compile C, which needs the SDK of the target. A
 /// type check links nothing, so they get tools that do nothing.
 fn check(mut cargo: Command, target: &str) -> Result<()> {
     let stand_ins = target_dir().join("cross/stand-ins");

@@ -272,7 +272,7 @@ fn mac(
     enc: &[u8; 32],
     body: &[u8],
 ) -> Hmac<Sha256> {
-    let mac = hmac(&derive(None, secret, LABEL_MAC));
+    let mac = hmac(&derive(None, secret.as_bytes(), &[LABEL_MAC]));
     mac.chain_update(sender).chain_update(recipient).chain_update(enc).chain_update(body)
 }
 

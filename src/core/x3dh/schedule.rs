@@ -399,16 +399,16 @@ session_key! {
     ChainKey
 }
 
-/// Derives `N` bytes from a Diffie-Hellman result with HKDF-SHA256. The salt defaults to zeros.
+/// Derives `N` bytes from `secret` with HKDF-SHA256. The salt defaults to zeros.
 pub(crate) fn derive<const N: usize>(
     salt: Option<&[u8]>,
-    secret: &SharedSecret,
-    label: &[u8],
+    secret: &[u8; 32],
+    info: &[&[u8]],
 ) -> Zeroizing<[u8; N]> {
-    let (mut prk, hkdf) = Hkdf::<Sha256>::extract(salt, secret.as_bytes());
+    let (mut prk, hkdf) = Hkdf::<Sha256>::extract(salt, secret);
     prk.as_mut_slice().zeroize();
     let mut okm = Zeroizing::new([0; N]);
-    expand(&hkdf, &[label], &mut *okm);
+    expand(&hkdf, info, &mut *okm);
     okm
 }
 

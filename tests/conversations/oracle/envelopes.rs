@@ -105,11 +105,11 @@ impl World {
                     self.installs[from].memory.pinned.insert(peer);
                 }
             }
-            Body::Reply { answers, unreadable, .. } => {
+            Body::Reply { answer, unreadable, .. } => {
                 for (message, _) in unreadable {
                     self.note_resend_request(from, *message);
                 }
-                answers.iter().for_each(|answer| self.check_message_key(from, answer))
+                answer.iter().for_each(|answer| self.check_message_key(from, answer))
             }
             Body::Notice { .. } | Body::Logout { .. } => {}
         }

@@ -1,8 +1,8 @@
 //! The account system, which issues tokens.
 
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use oncekey_server::Overrides;
 use oncekey_types::ByteString;
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
 use tempfile::NamedTempFile;
 

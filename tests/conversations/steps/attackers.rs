@@ -232,11 +232,7 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
                 Body::Message { transmission, .. } => Some((transmission.id, transmission.number)),
                 _ => None,
             });
-            Body::Reply {
-                receipts: Vec::new(),
-                unreadable: unreadable.collect(),
-                answers: Vec::new(),
-            }
+            Body::Reply { receipts: Vec::new(), unreadable: unreadable.collect(), answer: None }
         }
         Forgery::Message | Forgery::EmptyMessage | Forgery::UndecryptableMessage => {
             let fetched =

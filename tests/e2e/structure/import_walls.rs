@@ -93,7 +93,7 @@ const WIDELY_USED: [&str; 10] = [
     "crossbeam-epoch",
     "libc",
     "num-traits",
-    "ring",
+    "aws-lc-rs",
     "rustix",
     "serde",
     "serde_json",

@@ -206,6 +206,33 @@ impl KemPreKeyPair {
 // `DecapsulationKey1024` erases itself.
 impl ZeroizeOnDrop for KemPreKeyPair {}
 
+/// The ML-KEM-1024 key pair that the responder of a session uses for one sending chain.
+///
+/// It is kept as its seed `d ‖ z`, because a ratchet is loaded far more often than it turns.
+pub(crate) struct KemRatchetKey(pub(crate) Zeroizing<[u8; 64]>);
+
+impl KemRatchetKey {
+    pub(crate) fn generate(rng: &mut dyn CryptoRng) -> Self {
+        let mut seed = Zeroizing::new([0; 64]);
+        rng.fill_bytes(&mut *seed);
+        Self(seed)
+    }
+
+    /// Computes the encapsulation key.
+    pub(crate) fn public(&self) -> [u8; KEY_BYTES] {
+        self.expand().encapsulation_key().to_bytes().0
+    }
+
+    /// Like [`KemPreKeyPair::decapsulate`].
+    pub(crate) fn decapsulate(&self, ciphertext: &KemCiphertext) -> KemSecret {
+        KemSecret::new(self.expand().decapsulate(&ciphertext.0))
+    }
+
+    fn expand(&self) -> DecapsulationKey1024 {
+        DecapsulationKey1024::from_seed((*self.0).into())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::vec::Vec;

@@ -11,6 +11,7 @@
 //! | EK ephemeral | X25519 | initiator, one handshake |
 //! | ratchet key | X25519 | one side of a session, one sending chain |
 //! | KEM prekeys | ML-KEM-1024 | device, one handshake or as the last resort |
+//! | KEM ratchet key | ML-KEM-1024 | responder of a session, one sending chain |
 //!
 //! * All public keys are validated when they are first parsed. So each key has exactly one
 //!   encoding, and duplicates are equal byte by byte.
@@ -30,7 +31,7 @@ mod secret;
 #[cfg(feature = "interop")]
 mod xeddsa;
 
-pub(crate) use kem::{KemCiphertext, KemSecret};
+pub(crate) use kem::{KemCiphertext, KemRatchetKey, KemSecret};
 pub use kem::{KemPreKeyId, KemPreKeyKind, KemPreKeyPair, KemPreKeyPublic};
 pub(crate) use public::DhPublic;
 pub use public::{

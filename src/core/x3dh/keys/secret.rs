@@ -329,7 +329,7 @@ mod tests {
     use static_assertions::{assert_impl_all, assert_not_impl_any};
 
     use super::*;
-    use crate::keys::{KemPreKeyPair, KemSecret};
+    use crate::keys::{KemPreKeyPair, KemRatchetKey, KemSecret};
 
     macro_rules! assert_secret {
         ($($name:ty),+ $(,)?) => {$(
@@ -361,6 +361,7 @@ mod tests {
     assert_impl_all!(ml_kem::DecapsulationKey1024: ZeroizeOnDrop);
     assert_not_impl_any!(EphemeralKey: Clone, Debug, Serialize);
     assert_not_impl_any!(RatchetKey: Clone, Debug, Serialize);
+    assert_not_impl_any!(KemRatchetKey: Clone, Debug, Serialize);
     assert_not_impl_any!(crate::envelope::Unsealed: Clone, Debug, Serialize);
     assert_not_impl_any!(SharedSecret: Clone, Debug, Serialize);
     assert_not_impl_any!(KemSecret: Clone, Debug, Serialize);

@@ -5,7 +5,10 @@ use alloc::vec::Vec;
 use rand_core::CryptoRng;
 use zeroize::Zeroizing;
 
-use super::chain::Key;
+use super::{
+    chain::{ChainKeys, Key},
+    share::SHARE_BYTES,
+};
 use crate::{
     aead::{self, NONCE_BYTES},
     encode::{Reader, Writer},
@@ -14,26 +17,34 @@ use crate::{
 };
 
 /// The format version. A number must never be reused.
-const VERSION: u8 = 1;
-const HEADER_BYTES: usize = 1 + 32 + 4 + 4;
+const VERSION: u8 = 2;
+const HEADER_BYTES: usize = 1 + 32 + 4 + 4 + 2 + SHARE_BYTES;
 
-/// The number of bytes by which a message is longer than its plaintext.
+/// The number of bytes by which a message is longer than its plaintext. The messages of the
+/// initiator's first chain have no ML-KEM share, so they are 1,568 bytes shorter.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + NONCE_BYTES + TAG_BYTES;
 
 /// The unencrypted header of a message, from which the recipient finds the message key.
 #[derive(Clone, Copy)]
-pub(super) struct Header {
+pub(super) struct Header<'a> {
     /// The sender's current ratchet key, which identifies the chain.
     pub(super) ratchet_key: DhPublic,
     /// PN: how many messages the sender's previous chain has.
     pub(super) previous: u32,
     /// N: the number of the message in its chain.
     pub(super) number: u32,
+    /// The chain's ML-KEM [share](super::share).
+    pub(super) share: &'a [u8],
 }
 
-impl Header {
+impl Header<'_> {
+    pub(super) fn chain_keys(&self) -> ChainKeys<'_> {
+        ChainKeys { ratchet_key: &self.ratchet_key, share: self.share }
+    }
+
     fn write(&self, writer: Writer) -> Writer {
-        writer.u8(VERSION).raw(self.ratchet_key.as_bytes()).u32(self.previous).u32(self.number)
+        let writer = writer.u8(VERSION).raw(self.ratchet_key.as_bytes());
+        writer.u32(self.previous).u32(self.number).lp(self.share)
     }
 
     /// Returns `th ‖ header`, which the specification calls `CONCAT(AD, header)`. It binds a
@@ -63,7 +74,7 @@ impl Header {
 
 /// A well-formed message. Nothing in it is authentic before it is opened.
 pub(super) struct Message<'a> {
-    pub(super) header: Header,
+    pub(super) header: Header<'a>,
     /// The nonce and the ciphertext.
     sealed: &'a [u8],
 }
@@ -71,7 +82,7 @@ pub(super) struct Message<'a> {
 impl<'a> Message<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        if bytes.len() < OVERHEAD_BYTES || reader.u8().ok()? != VERSION {
+        if reader.u8().ok()? != VERSION {
             return None;
         }
 
@@ -79,7 +90,14 @@ impl<'a> Message<'a> {
             ratchet_key: DhPublic::from_bytes(reader.array().ok()?).ok()?,
             previous: reader.u32().ok()?,
             number: reader.u32().ok()?,
+            share: reader.lp().ok()?,
         };
+        if !matches!(header.share.len(), 0 | SHARE_BYTES) {
+            return None;
+        }
+        if reader.remaining() < NONCE_BYTES + TAG_BYTES {
+            return None;
+        }
         Some(Self { header, sealed: reader.take(reader.remaining()).ok()? })
     }
 

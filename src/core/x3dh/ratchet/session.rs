@@ -13,13 +13,14 @@ use rand_core::CryptoRng;
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use super::{
-    chain::{Chain, Key},
+    chain::{Chain, ChainKeys, Key},
     message::{Header, Message},
+    share::{NextShare, SHARE_BYTES, Share},
 };
 use crate::{
     encode::{Reader, Truncated, Writer},
     keys::{
-        DhPublic, NonContributory, RatchetKey, SharedSecret, SignedPreKeyPair, SignedPreKeyPublic,
+        DhPublic, KemRatchetKey, NonContributory, RatchetKey, SignedPreKeyPair, SignedPreKeyPublic,
     },
     schedule::SessionKeys,
 };
@@ -33,7 +34,7 @@ pub const SKIPPED_MAX: usize = 2000;
 const ENDED_MAX: usize = 100;
 
 /// The version of the stored form. A number must never be reused.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// Why a message was not decrypted. The ratchet is unchanged.
 ///
@@ -41,12 +42,13 @@ const VERSION: u8 = 1;
 /// [`envelope`](crate::envelope).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RatchetError {
-    /// The bytes are too short, or have an unknown version or an invalid ratchet key.
+    /// The bytes are too short, or have an unknown version or an invalid ratchet key, or the
+    /// ML-KEM share of a new chain is missing or invalid.
     #[error("the bytes are not a ratchet message")]
     Malformed,
     /// The message was decrypted before, or is so late that its key was erased. This is recognized
-    /// for the peer's current chain and the 100 before it; older messages are
-    /// [`NotAuthentic`](Self::NotAuthentic).
+    /// for the peer's current chain and the 100 before it; older messages get one of the other
+    /// errors.
     #[error("the key of the message is erased: the message is repeated or too late")]
     KeyErased,
     /// More than [`SKIPPED_MAX`] earlier messages of one chain are missing. The message can be
@@ -86,26 +88,32 @@ pub struct Ratchet {
 // Every secret field erases itself when it is dropped.
 impl ZeroizeOnDrop for Ratchet {}
 
-/// The sending half of the state: our ratchet key pair (DHs) and its chain (CKs and Ns).
+/// The sending half of the state: our ratchet key pair (DHs), and its share and chain (CKs and Ns).
 struct Sending {
     ratchet_key: RatchetKey,
+    share: Share,
     chain: Chain,
     /// PN: how many messages the previous sending chain has.
     previous: u32,
 }
 
 impl Sending {
-    /// Generates a new ratchet key pair, and starts a sending chain towards the peer's ratchet key:
-    /// `RK, CKs = KDF_RK(RK, DH(DHs, DHr))`.
+    /// Generates a new ratchet key pair and a share, and starts a sending chain towards the peer's
+    /// ratchet key: `RK, CKs = KDF_RK(RK, DH(DHs, DHr), SS)`.
     fn start<R: CryptoRng + ?Sized>(
         root: &mut Key,
         peer: &DhPublic,
+        share: NextShare,
         previous: u32,
-        rng: &mut R,
+        mut rng: &mut R,
     ) -> Result<Self, NonContributory> {
         let ratchet_key = RatchetKey::generate(rng);
-        let chain = Chain::start(root, &ratchet_key.diffie_hellman(peer)?);
-        Ok(Self { ratchet_key, chain, previous })
+        let dh = ratchet_key.diffie_hellman(peer)?;
+        let (share, kem) = share.generate(&mut rng);
+
+        let public = ChainKeys { ratchet_key: ratchet_key.public(), share: &share.bytes };
+        let chain = Chain::start(root, &dh, kem.as_ref(), public);
+        Ok(Self { ratchet_key, share, chain, previous })
     }
 }
 
@@ -144,9 +152,8 @@ struct Decrypted {
 }
 
 impl Receiving {
-    /// Starts the chain of the ratchet key in `header`: `RK, CKr = KDF_RK(RK, secret)`.
-    fn start(root: &mut Key, header: &Header, secret: &SharedSecret) -> Self {
-        Self { id: chain_id(&header.ratchet_key), chain: Chain::start(root, secret) }
+    fn new(header: &Header<'_>, chain: Chain) -> Self {
+        Self { id: chain_id(&header.ratchet_key), chain }
     }
 
     /// Advances the chain to message `number`, and returns the keys of the messages that it skips
@@ -199,7 +206,7 @@ impl Ratchet {
         rng: &mut R,
     ) -> Result<Self, NonContributory> {
         let mut root = Key::new(*keys.root().as_bytes());
-        let sending = Sending::start(&mut root, peer.dh(), 0, rng)?;
+        let sending = Sending::start(&mut root, peer.dh(), NextShare::Empty, 0, rng)?;
         Ok(Self::new(keys, root, sending))
     }
 
@@ -223,15 +230,20 @@ impl Ratchet {
         rng: &mut R,
     ) -> Result<(Self, Zeroizing<Vec<u8>>), RatchetError> {
         let message = Message::parse(message).ok_or(RatchetError::Malformed)?;
-        let peer = &message.header.ratchet_key;
+        let header = &message.header;
+        if !header.share.is_empty() {
+            return Err(RatchetError::Malformed);
+        }
 
         // RK, CKr = KDF_RK(RK, DH(SPK_B, DHr))
         let mut root = Key::new(*keys.root().as_bytes());
-        let receiving = Receiving::start(&mut root, &message.header, &spk.diffie_hellman(peer)?);
+        let dh = spk.diffie_hellman(&header.ratchet_key)?;
+        let chain = Chain::start(&mut root, &dh, None, header.chain_keys());
+        let receiving = Receiving::new(header, chain);
         let decrypted = receiving.decrypt(&message, keys.transcript().as_bytes(), now)?;
 
         // The message is authentic. A new ratchet key takes over from the signed prekey.
-        let sending = Sending::start(&mut root, peer, 0, rng)?;
+        let sending = Sending::start(&mut root, &header.ratchet_key, NextShare::Key, 0, rng)?;
         let mut ratchet = Self::new(keys, root, sending);
         let plaintext = ratchet.commit(decrypted);
         Ok((ratchet, plaintext))
@@ -243,12 +255,16 @@ impl Ratchet {
     }
 
     /// Encrypts `plaintext` with the next key of the sending chain, and erases that key
-    /// (`RatchetEncrypt`, section 3.4). The message is [`OVERHEAD_BYTES`](super::OVERHEAD_BYTES)
-    /// longer than the plaintext.
+    /// (`RatchetEncrypt`, section 3.4). The message is at most
+    /// [`OVERHEAD_BYTES`](super::OVERHEAD_BYTES) longer than the plaintext.
     pub fn encrypt<R: CryptoRng + ?Sized>(&mut self, plaintext: &[u8], rng: &mut R) -> Vec<u8> {
-        let Sending { ratchet_key, chain, previous } = &mut self.sending;
-        let header =
-            Header { ratchet_key: *ratchet_key.public(), previous: *previous, number: chain.next };
+        let Sending { ratchet_key, share, chain, previous } = &mut self.sending;
+        let header = Header {
+            ratchet_key: *ratchet_key.public(),
+            previous: *previous,
+            number: chain.next,
+            share: &share.bytes,
+        };
 
         // CKs, MK = KDF_CK(CKs)
         let message_key = chain.step();
@@ -298,7 +314,7 @@ impl Ratchet {
     }
 
     /// Decrypts a message that has a new ratchet key, and replaces both chains (`DHRatchet`,
-    /// section 3.5). The fresh key pair of this step gives post-compromise security.
+    /// section 3.5). The fresh keys of this step give post-compromise security.
     fn decrypt_in_new_chain<R: CryptoRng + ?Sized>(
         &mut self,
         message: &Message<'_>,
@@ -308,11 +324,13 @@ impl Ratchet {
         let header = &message.header;
 
         // Derive the new receiving chain from a copy of the root key, and authenticate the message.
-        // RK, CKr = KDF_RK(RK, DH(DHs, DHr))
+        // RK, CKr = KDF_RK(RK, DH(DHs, DHr), SS)
+        let (kem, next_share) =
+            self.sending.share.receive(header.share).ok_or(RatchetError::Malformed)?;
+        let dh = self.sending.ratchet_key.diffie_hellman(&header.ratchet_key)?;
         let mut root = self.root.clone();
-        let secret = self.sending.ratchet_key.diffie_hellman(&header.ratchet_key)?;
-        let receiving = Receiving::start(&mut root, header, &secret);
-        let decrypted = receiving.decrypt(message, &self.transcript, now)?;
+        let chain = Chain::start(&mut root, &dh, kem.as_ref(), header.chain_keys());
+        let decrypted = Receiving::new(header, chain).decrypt(message, &self.transcript, now)?;
 
         // PN says how many messages the peer has sent in the chain that now ends. Keep the keys of
         // those that have not arrived yet.
@@ -321,8 +339,9 @@ impl Ratchet {
             None => Vec::new(),
         };
 
-        // PN = Ns; DHs = GENERATE_DH(); RK, CKs = KDF_RK(RK, DH(DHs, DHr))
-        let sending = Sending::start(&mut root, &header.ratchet_key, self.sending.chain.next, rng)?;
+        // PN = Ns; DHs = GENERATE_DH(); RK, CKs = KDF_RK(RK, DH(DHs, DHr), SS)
+        let previous = self.sending.chain.next;
+        let sending = Sending::start(&mut root, &header.ratchet_key, next_share, previous, rng)?;
 
         // Nothing can fail from here on, so commit the new state.
         self.root = root;
@@ -368,20 +387,23 @@ impl Ratchet {
     /// Serializes the state for storage. The result contains secret keys and is not encrypted.
     ///
     /// ```text
-    /// u8 version = 1 ‖ th ‖ RK ‖ secret ratchet key ‖ CKs ‖ u32 Ns ‖ u32 PN
+    /// u8 version = 2 ‖ th ‖ RK ‖ secret ratchet key ‖ lp(share) ‖ lp(the responder's KEM seed)
+    /// ‖ CKs ‖ u32 Ns ‖ u32 PN
     /// ‖ (0x01 ‖ chain[8] ‖ CKr ‖ u32 Nr  |  0x00)
     /// ‖ lp(chain[8] of each ended chain)
     /// ‖ u16 count ‖ (chain[8] ‖ u32 N ‖ u64 time ‖ MK) of each skipped message
     /// ```
     pub fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
         // Allocate enough at once, because a reallocation would leave copies of the secrets in
-        // freed memory. The fixed fields take at most 186 bytes, and a skipped key takes 52.
-        let capacity = 186 + 8 * self.ended.len() + 52 * self.skipped.len();
+        // freed memory. The fixed fields take at most 254 bytes and the share, and a skipped key
+        // takes 52.
+        let capacity = 254 + SHARE_BYTES + 8 * self.ended.len() + 52 * self.skipped.len();
         let writer = Writer::with_capacity(capacity)
             .u8(VERSION)
             .raw(&self.transcript)
             .raw(&*self.root)
             .raw(self.sending.ratchet_key.secret());
+        let writer = write_share(writer, &self.sending.share);
         let writer = write_chain(writer, &self.sending.chain).u32(self.sending.previous);
         let writer = match &self.receiving {
             Some(receiving) => write_chain(writer.u8(1).raw(&receiving.id), &receiving.chain),
@@ -411,6 +433,7 @@ impl Ratchet {
         let root = read_key(reader).ok()?;
         let sending = Sending {
             ratchet_key: RatchetKey::from_secret(&*read_key(reader).ok()?),
+            share: read_share(reader)?,
             chain: read_chain(reader).ok()?,
             previous: reader.u32().ok()?,
         };
@@ -442,6 +465,22 @@ fn write_chain(writer: Writer, chain: &Chain) -> Writer {
     writer.raw(&*chain.key).u32(chain.next)
 }
 
+fn write_share(writer: Writer, share: &Share) -> Writer {
+    let seed = share.key.as_ref().map(|key| key.0.as_slice());
+    writer.lp(&share.bytes).lp(seed.unwrap_or_default())
+}
+
+fn read_share(reader: &mut Reader<'_>) -> Option<Share> {
+    let bytes = reader.lp().ok()?;
+    let seed = reader.lp().ok()?;
+    let key = match (bytes.len(), seed) {
+        (0 | SHARE_BYTES, []) => None,
+        (SHARE_BYTES, seed) => Some(KemRatchetKey(Zeroizing::new(seed.try_into().ok()?))),
+        _ => return None,
+    };
+    Some(Share { bytes: bytes.to_vec(), key })
+}
+
 fn read_key(reader: &mut Reader<'_>) -> Result<Key, Truncated> {
     reader.array().map(Key::new)
 }
@@ -458,3 +497,6 @@ fn read_skipped(reader: &mut Reader<'_>) -> Result<Skipped, Truncated> {
         key: Box::new(read_key(reader)?),
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -52,12 +52,18 @@ fn the_limit_of_a_body_is_the_same_for_every_name() {
 #[test]
 fn a_handshake_fits_beside_a_short_message_in_the_smallest_size_and_beside_the_longest_in_the_largest()
  {
-    for (name, rest, size) in [(40, 150 + 350, SIZES[0]), (USER_ID_MAX_BYTES, 84 * 1024, SIZES[3])]
-    {
+    // The largest handshake of a messenger has a crossing proof, which is a ratchet message. The
+    // messenger leaves 5 KiB for that handshake and for all headers, of which its own take 300 bytes.
+    let largest_rest = BODY_MAX_BYTES - 5 * 1024 + 300;
+    for (name, payload, rest, size) in [
+        (40, 0, 150 + 350, SIZES[0]),
+        (USER_ID_MAX_BYTES, OVERHEAD_BYTES + 100, largest_rest, SIZES[3]),
+    ] {
         let mut alice = Party::new(&"a".repeat(name), 1);
         let mut bob = Party::new(&"b".repeat(name), 2);
-        let handshake = alice.start(bob.bundle(), b"").unwrap().message;
-        let body = vec![1; handshake.len() + OVERHEAD_BYTES + rest];
+        let handshake = alice.start(bob.bundle(), &vec![1; payload]).unwrap().message;
+        // The handshake takes the place of the ML-KEM share.
+        let body = vec![1; handshake.len() + OVERHEAD_BYTES - 1568 + rest];
         assert_eq!(seal(&alice, &bob, &body).unwrap().len(), size);
     }
 }

@@ -76,7 +76,7 @@ impl Side for Ratchet {
     }
 
     fn read(&mut self, message: &[u8]) -> Vec<u8> {
-        self.decrypt(message, NOW, &mut rand::rng()).expect("a message of the package").to_vec()
+        self.decrypt(message, NOW, &mut rand::rng()).expect("an authentic message").to_vec()
     }
 }
 
@@ -112,8 +112,8 @@ fn session_with(bob: &mut Party) -> SessionKeys {
 }
 
 #[test]
-#[ignore = "needs the Python package DoubleRatchet"]
-fn the_package_double_ratchet_answers_our_session() {
+#[ignore = "needs the Python packages cryptography and PyNaCl"]
+fn another_implementation_answers_our_session() {
     let mut bob = Party::new("bob", 2);
     let rng = &mut StdRng::seed_from_u64(1);
     let keys = session_with(&mut bob);
@@ -129,8 +129,8 @@ fn the_package_double_ratchet_answers_our_session() {
 }
 
 #[test]
-#[ignore = "needs the Python package DoubleRatchet"]
-fn we_answer_a_session_of_the_package_double_ratchet() {
+#[ignore = "needs the Python packages cryptography and PyNaCl"]
+fn we_answer_a_session_of_another_implementation() {
     let mut bob = Party::new("bob", 2);
     let rng = &mut StdRng::seed_from_u64(2);
     let keys = session_with(&mut bob);

@@ -63,8 +63,8 @@ pub(crate) struct Expected<'a> {
 
 /// Checks that `body` matches `digest`, the value of the signed header `Content-Digest`.
 pub(crate) fn check_body(digest: &str, body: &[u8]) -> Result<(), Problem> {
-    // Without the SHA extensions of the processor, ring is twice as fast as `sha2`.
-    let hash = ring::digest::digest(&ring::digest::SHA256, body);
+    // Without the SHA extensions of the processor, aws-lc is twice as fast as `sha2`.
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body);
     if digest != content_digest_with(hash.as_ref()) {
         return Err(invalid("content-digest does not match the body"));
     }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::SHA256;
 use axum::{Json, extract::State};
 use oncekey_api::{
     Code, Problem,
@@ -17,7 +18,6 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal},
     query::{DryRun, Query, QueryResult},
 };
-use ring::digest::SHA256;
 use unicode_normalization::is_nfc;
 
 use crate::{
@@ -87,7 +87,7 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
 /// differently, so this hashes the parsed request and not its bytes.
 fn digest(body: &keys::PublishKeys) -> Result<[u8; 32], Problem> {
     let json = serde_json::to_vec(body).map_err(|_| internal())?;
-    ring::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
+    aws_lc_rs::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
 }
 
 fn reply(outcome: Outcome) -> Result<Json<Imported>, Rejection> {

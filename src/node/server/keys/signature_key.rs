@@ -1,6 +1,10 @@
 //! The keys that sign KeyPackages (RFC 9420, section 5.1). A device registers its key as its
 //! identity key.
 
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, ECDSA_P521_SHA512_ASN1,
+    EcdsaVerificationAlgorithm, UnparsedPublicKey,
+};
 use ml_dsa::{MlDsa44, MlDsa65, MlDsa87, MlDsaParams};
 use oncekey_types::key::IdentityKind;
 use oncekey_x3dh::keys::{IdentityPublic, KeyError, Signature};
@@ -8,20 +12,15 @@ use p256::elliptic_curve::{
     AffinePoint, CurveArithmetic, FieldBytesSize, PublicKey,
     sec1::{FromSec1Point, ModulusSize, ToSec1Point},
 };
-use p521::ecdsa::signature::Verifier as _;
-use ring::signature::{
-    ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, EcdsaVerificationAlgorithm, UnparsedPublicKey,
-};
 
 /// A valid public key.
 pub(crate) enum SignatureKey {
-    /// We do not verify these with ring, because it accepts a signature whose point R has low
+    /// We do not verify these with aws-lc, because it accepts a signature whose point R has low
     /// order, and OpenMLS refuses such a signature.
     Ed25519(IdentityPublic),
     Ed448(ed448_goldilocks::VerifyingKey),
-    /// An uncompressed point of P-256 or P-384.
-    Ring(&'static EcdsaVerificationAlgorithm, Box<[u8]>),
-    P521(p521::ecdsa::VerifyingKey),
+    /// An uncompressed point of P-256, P-384 or P-521.
+    Ecdsa(&'static EcdsaVerificationAlgorithm, Box<[u8]>),
     MlDsa44(Box<ml_dsa::VerifyingKey<MlDsa44>>),
     MlDsa65(Box<ml_dsa::VerifyingKey<MlDsa65>>),
     MlDsa87(Box<ml_dsa::VerifyingKey<MlDsa87>>),
@@ -36,19 +35,22 @@ impl SignatureKey {
             return Err(length);
         }
 
-        let ring = |algorithm, point: &[u8]| Self::Ring(algorithm, point.into());
+        let ecdsa = |algorithm, point: &[u8]| Self::Ecdsa(algorithm, point.into());
         Ok(match kind {
             IdentityKind::Ed25519 => Self::Ed25519(IdentityPublic::from_ed25519(key)?),
             IdentityKind::Ed448 => Self::Ed448(ed448(key.try_into().map_err(|_| length)?)?),
-            IdentityKind::P256 => ring(
+            IdentityKind::P256 => ecdsa(
                 &ECDSA_P256_SHA256_ASN1,
                 nist_point::<p256::NistP256>(key)?.to_sec1_point(false).as_bytes(),
             ),
-            IdentityKind::P384 => ring(
+            IdentityKind::P384 => ecdsa(
                 &ECDSA_P384_SHA384_ASN1,
                 nist_point::<p384::NistP384>(key)?.to_sec1_point(false).as_bytes(),
             ),
-            IdentityKind::P521 => Self::P521(nist_point(key)?.into()),
+            IdentityKind::P521 => ecdsa(
+                &ECDSA_P521_SHA512_ASN1,
+                nist_point::<p521::NistP521>(key)?.to_sec1_point(false).as_bytes(),
+            ),
             IdentityKind::MlDsa44 => Self::MlDsa44(ml_dsa_key(key).ok_or(length)?),
             IdentityKind::MlDsa65 => Self::MlDsa65(ml_dsa_key(key).ok_or(length)?),
             IdentityKind::MlDsa87 => Self::MlDsa87(ml_dsa_key(key).ok_or(length)?),
@@ -70,11 +72,9 @@ impl SignatureKey {
                     is_reduced(parsed.r_bytes()) && key.verify_raw(&parsed, message).is_ok()
                 })
             }
-            Self::Ring(algorithm, point) => {
+            Self::Ecdsa(algorithm, point) => {
                 UnparsedPublicKey::new(*algorithm, point).verify(message, signature).is_ok()
             }
-            Self::P521(key) => p521::ecdsa::Signature::from_der(signature)
-                .is_ok_and(|parsed| key.verify(message, &parsed).is_ok()),
             Self::MlDsa44(key) => ml_dsa_verifies(key, message, signature),
             Self::MlDsa65(key) => ml_dsa_verifies(key, message, signature),
             Self::MlDsa87(key) => ml_dsa_verifies(key, message, signature),

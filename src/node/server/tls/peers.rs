@@ -36,9 +36,9 @@ pub(super) struct NodeTls {
     pub(super) admin: Arc<ServerConfig>,
     pub(super) operators: Arc<OperatorVerifier>,
     /// For connections that this node opens to other nodes.
-    dialling: Arc<ClientConfig>,
+    pub(super) dialling: Arc<ClientConfig>,
     /// For connections that other nodes open to this node.
-    accepting: Arc<ServerConfig>,
+    pub(super) accepting: Arc<ServerConfig>,
     verifiers: Verifiers,
 }
 

@@ -7,12 +7,12 @@ use rcgen::{
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::{
-    SupportedProtocolVersion,
+    HandshakeKind, NamedGroup, SupportedProtocolVersion,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
@@ -464,5 +464,63 @@ fn the_certificate_of_the_node_serves_clients_and_operators_beyond_loopback() {
     for (listener, has_tls) in [("0.0.0.0:1", true), ("127.0.0.1:1", false), ("[::1]:1", false)] {
         assert_eq!(certificates.for_clients(listener.parse().unwrap()).is_some(), has_tls);
         assert_eq!(certificates.for_operators(listener.parse().unwrap()).is_some(), has_tls);
+    }
+}
+
+/// Returns the key exchange that `server` agrees on with the client that `dial` starts, and whether
+/// the client has had to send a second hello.
+async fn key_exchange<T>(
+    server: &Arc<ServerConfig>,
+    dial: impl AsyncFnOnce(DuplexStream) -> io::Result<T>,
+) -> (NamedGroup, bool) {
+    let (here, there) = duplex(64 * 1024);
+    let (dialled, accepted) =
+        tokio::join!(dial(here), TlsAcceptor::from(Arc::clone(server)).accept(there));
+    assert!(dialled.is_ok());
+
+    let (_, connection) = accepted.unwrap().into_inner();
+    let was_retried = connection.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest);
+    (connection.negotiated_key_exchange_group().unwrap().name(), was_retried)
+}
+
+#[tokio::test]
+async fn every_kind_of_connection_has_a_post_quantum_key_exchange_if_the_client_offers_one() {
+    let ca = Ca::new("one");
+    let node = Node::new(1, &ca);
+    let own = node.certificates.own.as_ref().unwrap().get();
+    let host = name(1);
+    let files::Pair { chain, key, .. } = files::pair(&files(node.dir.path()).own).unwrap();
+    let certificate = CertifiedKey::from_der(chain, key, &files::provider()).unwrap();
+    let certificate = Arc::new(SingleCertAndKey::from(certificate));
+    let connect = async |config: Arc<ClientConfig>, stream| {
+        TlsConnector::from(config).connect(host.clone().try_into().unwrap(), stream).await
+    };
+
+    // Our own clients are the library, the operator's commands, and another node.
+    let library = oncekey_http::Tls::from_pem(ca.pem.as_bytes()).unwrap();
+    let operator = library.clone().with_client_certificate(certificate.clone());
+    let agreed = [
+        key_exchange(&own.public, async |stream| library.connect(&host, stream).await).await,
+        key_exchange(&own.admin, async |stream| operator.connect(&host, stream).await).await,
+        key_exchange(&own.accepting, async |stream| connect(own.dialling.clone(), stream).await)
+            .await,
+    ];
+    assert_eq!(agreed, [(NamedGroup::X25519MLKEM768, false); 3]);
+
+    for curve in [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1] {
+        let mut provider = oncekey_http::crypto_provider();
+        provider.kx_groups.retain(|group| group.name() == curve);
+        let roots = files::authorities(node.dir.path(), ca.pem.as_bytes()).unwrap();
+        let classical = ClientConfig::builder_with_provider(provider.into())
+            .with_protocol_versions(&[&TLS13])
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(certificate.clone());
+        let classical = Arc::new(classical);
+        for server in [&own.public, &own.admin, &own.accepting] {
+            let agreed =
+                key_exchange(server, async |stream| connect(classical.clone(), stream).await);
+            assert_eq!(agreed.await, (curve, false));
+        }
     }
 }

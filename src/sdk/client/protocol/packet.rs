@@ -86,10 +86,9 @@ pub(crate) enum Body {
         receipts: Vec<MessageId>,
         /// These transmissions could not be decrypted, and must be resent in a new session.
         unreadable: Vec<(MessageId, u32)>,
-        /// One ratchet message with [`Acks`] for each session in which the confirmed messages
-        /// arrived. It acknowledges the handshake, and advances the ratchet even if only one side
-        /// writes.
-        answers: Vec<Ciphertext>,
+        /// A ratchet message with [`Acks`], in the session in which the confirmed messages arrived.
+        /// It acknowledges the handshake, and advances the ratchet even if only one side writes.
+        answer: Option<Ciphertext>,
     },
     /// The sender has logged out. This gets no reply, and counts only while the sender is not
     /// registered on the servers.

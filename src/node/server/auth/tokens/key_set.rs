@@ -4,14 +4,14 @@
 //! are skipped (section 5). Each usable key is bound to one algorithm, so that a token cannot
 //! choose how it is verified (RFC 8725, section 3.1).
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use oncekey_types::limits;
-use ring::signature::{
+use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
     RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256,
     RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RsaParameters, RsaPublicKeyComponents,
     UnparsedPublicKey,
 };
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use oncekey_types::limits;
 use serde_json::Value;
 
 use crate::config::{auth::Algorithm, shared::key_set_fingerprint};

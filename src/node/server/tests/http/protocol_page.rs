@@ -1,11 +1,11 @@
 //! `docs/reference/signatures.md` is enough to write a client: its example is accepted as it
 //! stands.
 
+use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oncekey_raft::environment::Clock;
 use oncekey_server::config::Auth;
 use oncekey_types::TimestampMs;
-use ring::signature::{ED25519, UnparsedPublicKey};
 use serde_json::Value;
 
 use crate::support::{Fixture, Request, credentials::Issuer};

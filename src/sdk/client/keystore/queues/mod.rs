@@ -33,7 +33,7 @@ pub(crate) use outbox::{OutboxId, Queued};
 pub(crate) use outgoing::{Delivery, NewMessage, Target};
 use rusqlite::Row;
 use serde::{Serialize, de::DeserializeOwned};
-pub(crate) use sessions::{RatchetSession, SESSIONS_PER_DEVICE_MAX};
+pub(crate) use sessions::RatchetSession;
 pub(crate) use silence::Silence;
 pub(crate) use state::{Conversation, OwnAccessKey, OwnState, PlannedFetch};
 

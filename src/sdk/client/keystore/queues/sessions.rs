@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The maximum number of sessions with one device.
-pub(crate) const SESSIONS_PER_DEVICE_MAX: usize = 8;
+const SESSIONS_PER_DEVICE_MAX: usize = 8;
 
 const SELECT: &str =
     "SELECT ratchet_sealed, id, role, CAST(peer_user AS TEXT) AS user, peer_device AS device,

@@ -64,14 +64,15 @@ impl Step<'_> {
     }
 
     /// Queues the pending replies to the devices of `user`. Replies are built only when the outbox
-    /// is read, so that one envelope answers everything that a device has sent.
+    /// is read, so that one envelope answers everything that a device has sent in a session.
     pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
         let owed = self.tx.owed_replies(user)?;
         for from_device in owed.chunk_by(|one, two| one.from == two.from) {
             let peer = &from_device[0].from;
             for arrivals in from_device.chunks(RECEIPTS_MAX) {
-                let reply = self.reply_to(peer, arrivals)?;
-                self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
+                for reply in self.replies_to(peer, arrivals)? {
+                    self.tx.queue_reply(peer, &self.seal(peer, reply)?)?;
+                }
             }
         }
         self.tx.clear_owed_replies(user)

@@ -4,7 +4,7 @@
 //! ratchet message carries [`Acks`], which repeat the receipts that the peer may have missed. A
 //! receipt is repeated until it is *settled*: the peer's acks show that it no longer waits for it.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use oncekey_trust::protocol::{
     Expiry, PeerDevice, Reason, SessionId,
@@ -16,12 +16,12 @@ use super::{
     step::{PAYLOAD_MAX_BYTES, Result, Step},
 };
 use crate::{
-    keystore::queues::{Arrival, Owed, RatchetSession, SESSIONS_PER_DEVICE_MAX},
+    keystore::queues::{Arrival, Owed, RatchetSession},
     protocol::packet::{Acks, Body, Ciphertext, MessageId},
 };
 
 /// The maximum number of messages that one reply confirms, and of receipts that one ratchet message
-/// repeats. A reply with that many receipts for each session still fits into an envelope.
+/// repeats.
 pub(super) const RECEIPTS_MAX: usize = 512;
 
 impl Step<'_> {
@@ -55,8 +55,32 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Builds the reply with the receipts and resend requests that `peer` is owed for `arrivals`.
-    pub(super) fn reply_to(&self, peer: &PeerDevice, arrivals: &[Arrival]) -> Result<Body> {
+    /// Builds the replies with the receipts and resend requests that `peer` is owed for `arrivals`.
+    ///
+    /// Each session gets a reply of its own, because two ratchet messages would need a larger
+    /// envelope, which would stand out. What arrived outside any session joins the first.
+    pub(super) fn replies_to(&self, peer: &PeerDevice, arrivals: &[Arrival]) -> Result<Vec<Body>> {
+        let first = arrivals.iter().find_map(|arrival| arrival.session);
+        let mut by_session: Vec<(Option<SessionId>, Vec<&Arrival>)> = Vec::new();
+        for arrival in arrivals {
+            let session = arrival.session.or(first);
+            match by_session.iter_mut().find(|(other, _)| *other == session) {
+                Some((_, same)) => same.push(arrival),
+                None => by_session.push((session, vec![arrival])),
+            }
+        }
+        by_session
+            .iter()
+            .map(|(session, arrivals)| self.reply_in(peer, *session, arrivals))
+            .collect()
+    }
+
+    fn reply_in(
+        &self,
+        peer: &PeerDevice,
+        session: Option<SessionId>,
+        arrivals: &[&Arrival],
+    ) -> Result<Body> {
         let mut receipts = Vec::new();
         let mut unreadable = Vec::new();
         for Arrival { owed, transmission, .. } in arrivals {
@@ -69,35 +93,27 @@ impl Step<'_> {
             }
         }
 
-        // Add one ratchet message for each session that the peer has used. It acknowledges the
-        // handshake, and advances the ratchet even if only the peer ever writes.
-        let mut answers = Vec::new();
-        for id in BTreeSet::from_iter(arrivals.iter().filter_map(|arrival| arrival.session)) {
-            let Some(session) = self.tx.session(id, peer)? else { continue };
+        // A ratchet message acknowledges the handshake, and advances the ratchet even if only the
+        // peer ever writes.
+        let mut answer = None;
+        if let Some(id) = session
+            && let Some(session) = self.tx.session(id, peer)?
+        {
             let mut acks = self.acks_for(&session, 0)?;
             acks.receipts.retain(|id| !receipts.contains(id));
-            answers.push(self.encrypt(session, &encode(&acks))?);
+            answer = Some(self.encrypt(session, &encode(&acks))?);
         }
 
-        Ok(Body::Reply { receipts, unreadable, answers })
+        Ok(Body::Reply { receipts, unreadable, answer })
     }
 
-    /// Decrypts the ratchet messages in a reply, and applies their acks. At most one is tried for
-    /// each session, because a forged message can make the ratchet compute thousands of hashes.
-    pub(super) fn apply_answers(&self, peer: &PeerDevice, answers: &[Ciphertext]) -> Result<()> {
-        let mut answered = BTreeSet::new();
-        for answer in answers.iter().take(SESSIONS_PER_DEVICE_MAX) {
-            let is_first = answered.insert(answer.session);
-            if !is_first {
-                continue;
-            }
-
-            let plaintext = self.decrypt(peer, answer, None)?;
-            if let Some(acks) = plaintext.and_then(|plaintext| decode(&plaintext)) {
-                self.apply_acks(peer, answer.session, &acks)?;
-            }
+    /// Decrypts the ratchet message of a reply, and applies its acks.
+    pub(super) fn apply_answer(&self, peer: &PeerDevice, answer: &Ciphertext) -> Result<()> {
+        let plaintext = self.decrypt(peer, answer, None)?;
+        match plaintext.and_then(|plaintext| decode(&plaintext)) {
+            Some(acks) => self.apply_acks(peer, answer.session, &acks),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Confirms the messages in the order in which they were written, which is the order that the

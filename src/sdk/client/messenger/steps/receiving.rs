@@ -69,8 +69,10 @@ impl Step<'_> {
                 _ => self.owe_receipt(from, transmission, None),
             },
 
-            Body::Reply { receipts, unreadable, answers } => {
-                self.apply_answers(from, &answers)?;
+            Body::Reply { receipts, unreadable, answer } => {
+                if let Some(answer) = &answer {
+                    self.apply_answer(from, answer)?;
+                }
                 self.apply_receipts(from, &receipts)?;
                 self.apply_resend_requests(from, &unreadable)?;
                 if !receipts.is_empty() {

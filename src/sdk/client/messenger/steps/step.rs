@@ -36,8 +36,9 @@ pub(super) const RECEIPT_WAITS: [Duration; 5] =
 /// The maximum number of times that a message is resent because it could not be decrypted. Each
 /// resend may need a new session, and so use up one of the recipient's one-time prekeys.
 pub(super) const REPAIRS_MAX: u32 = 8;
-/// The longest payload that fits an envelope beside the longest handshake and all headers.
-pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 3 * 1024;
+/// The longest payload that fits an envelope beside all headers and the longest handshake, which
+/// has a crossing proof.
+pub(super) const PAYLOAD_MAX_BYTES: usize = envelope::BODY_MAX_BYTES - 5 * 1024;
 /// The maximum number of entries in a page of the inbox or the outbox.
 pub(in crate::messenger) const PAGE_MAX: usize = 256;
 /// A page ends early once it has reached this size.

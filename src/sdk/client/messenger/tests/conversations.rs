@@ -3,7 +3,7 @@
 use oncekey_trust::protocol::Reason;
 use oncekey_x3dh::envelope::SIZES;
 
-use super::world::{DAY, HOUR, World, read, receive_all, unsent};
+use super::world::{App, DAY, HOUR, World, read, receive_all, unsent};
 use crate::messenger::{Error, Item, Received};
 
 #[tokio::test]
@@ -140,11 +140,10 @@ async fn without_the_servers_a_conversation_goes_on_and_a_first_contact_waits_on
 }
 
 #[tokio::test]
-async fn the_largest_message_fits_and_short_ones_look_alike_whether_first_later_or_a_receipt() {
+async fn the_largest_message_fits() {
     let world = World::new();
     let name = "a".repeat(255);
     let alice = world.first(&format!("{name}/1")).await;
-    let bob = world.first("bob/1").await;
     let laptop = world.pair(&alice, &format!("{name}/2")).await;
     alice.end_sessions(&name).await.unwrap();
     let users = Vec::from_iter((0..93).map(|number| format!("{number:0255}")));
@@ -156,16 +155,45 @@ async fn the_largest_message_fits_and_short_ones_look_alike_whether_first_later_
         alice.send("b", &["bob"], vec![0; 64 * 1024 + 1]).await,
         Err(Error::InvalidSize { .. })
     ));
+}
 
-    let carol = world.first("carol/1").await;
-    for (from, to, name) in [(&carol, &bob, "bob"), (&bob, &carol, "carol"), (&carol, &bob, "bob")]
-    {
-        world.write(from, name, &"x".repeat(200)).await;
-        world.post(from).await;
-        let envelopes = world.take(to);
-        assert!(envelopes.iter().all(|envelope| envelope.len() == SIZES[0]));
-        receive_all(to, &envelopes).await;
+/// Delivers what `from` has in its outbox, and returns the sizes of the envelopes.
+async fn sizes(world: &World, from: &App, to: &App) -> Vec<usize> {
+    world.post(from).await;
+    let envelopes = world.take(to);
+    receive_all(to, &envelopes).await;
+    envelopes.iter().map(Vec::len).collect()
+}
+
+/// `message-format.md` promises these lengths, for names that are as long as a UUID.
+#[tokio::test]
+async fn short_messages_look_alike_whether_first_later_or_a_receipt() {
+    let world = World::new();
+    let [alice_name, bob_name] = ["a", "b"].map(|letter| letter.repeat(36));
+    let alice = world.first(&format!("{alice_name}/1")).await;
+    let bob = world.first(&format!("{bob_name}/1")).await;
+
+    for (from, to, name, text_bytes) in [
+        (&alice, &bob, &bob_name, 400),
+        (&alice, &bob, &bob_name, 590),
+        (&bob, &alice, &alice_name, 590),
+    ] {
+        world.write(from, name, &"x".repeat(text_bytes)).await;
+        assert_eq!(sizes(&world, from, to).await, [SIZES[0]], "a text of {text_bytes} bytes");
+        assert_eq!(sizes(&world, to, from).await, [SIZES[0]], "its receipt");
     }
+}
+
+#[tokio::test]
+async fn the_receipts_for_two_sessions_take_two_of_the_smallest_envelopes() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&alice, "bob", "in the old session").await;
+    assert_eq!(sizes(&world, &alice, &bob).await, [SIZES[0]]);
+    alice.end_sessions("bob").await.unwrap();
+    world.write(&alice, "bob", "in the new session").await;
+    sizes(&world, &alice, &bob).await;
+    assert_eq!(sizes(&world, &bob, &alice).await, [SIZES[0]; 2]);
 }
 
 #[tokio::test]

@@ -225,6 +225,25 @@ async fn a_prekey_that_is_fetched_but_never_used_is_erased_with_its_signed_preke
     assert_eq!(on_disk(&bob, &secrets), 1);
 }
 
+/// The ratchet key and the KEM secret of a chain are in one record, which spans pages of the file.
+/// So the thief looks for pieces of it.
+#[tokio::test]
+async fn the_ratchet_key_and_the_kem_secret_of_a_chain_leave_the_disk_when_it_ends() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    for turn in 0..3 {
+        let ratchet = blobs(&bob, "SELECT ratchet_sealed FROM session").concat();
+        let pieces = Vec::from_iter(ratchet.chunks_exact(128).map(<[u8]>::to_vec));
+        assert!(on_disk(&bob, &pieces) >= pieces.len() - 2, "turn {turn}");
+
+        world.write(&alice, "bob", "hello").await;
+        world.post(&alice).await;
+        world.collect(&bob).await;
+        assert_eq!(on_disk(&bob, &pieces), 0, "turn {turn}");
+        world.settle(&[&alice, &bob]).await;
+    }
+}
+
 #[tokio::test]
 async fn a_clock_that_is_wrong_for_some_hours_erases_nothing() {
     let world = World::new();

@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::hmac;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oncekey_api::Code;
 use oncekey_types::TimestampMs;
-use ring::hmac;
 use serde_json::{Value, json};
 
 use self::signing::{Key, NOW_S};

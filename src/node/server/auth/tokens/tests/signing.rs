@@ -1,13 +1,13 @@
 //! Keys of an issuer, for every algorithm.
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use ring::{
+use aws_lc_rs::{
     rand::SystemRandom,
     signature::{
         self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaEncoding, RsaKeyPair,
         RsaPublicKeyComponents,
     },
 };
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 
 pub(super) const NOW_S: u64 = 1_790_000_000;
@@ -31,15 +31,12 @@ impl Key {
         }
     }
 
-    /// All algorithms with RSA have the same key, because `ring` cannot generate one.
+    /// All algorithms with RSA have the same key, because generating one is slow.
     pub(super) fn of(alg: &'static str) -> Self {
         let rsa = |padding| {
             Pair::Rsa(RsaKeyPair::from_pkcs8(include_bytes!("rsa.der")).unwrap(), padding)
         };
-        let ec = |curve| {
-            let bytes = EcdsaKeyPair::generate_pkcs8(curve, &SystemRandom::new()).unwrap();
-            Pair::Ec(EcdsaKeyPair::from_pkcs8(curve, bytes.as_ref(), &SystemRandom::new()).unwrap())
-        };
+        let ec = |curve| Pair::Ec(EcdsaKeyPair::generate(curve).unwrap());
         let pair = match alg {
             "RS256" => rsa(&signature::RSA_PKCS1_SHA256),
             "RS384" => rsa(&signature::RSA_PKCS1_SHA384),
@@ -67,7 +64,7 @@ impl Key {
                 json!({"kty": "EC", "crv": format!("P-{}", x.len() * 8), "x": text(x), "y": text(y)})
             }
             Pair::Rsa(key, _) => {
-                let RsaPublicKeyComponents::<Vec<u8>> { n, e } = key.public().into();
+                let RsaPublicKeyComponents::<Vec<u8>> { n, e } = key.public_key().into();
                 json!({"kty": "RSA", "n": text(&n), "e": text(&e)})
             }
         };
@@ -84,7 +81,7 @@ impl Key {
             Pair::Ed(key) => part(key.sign(text.as_bytes()).as_ref()),
             Pair::Ec(key) => part(key.sign(&rng, text.as_bytes()).unwrap().as_ref()),
             Pair::Rsa(key, padding) => {
-                let mut signature = vec![0; key.public().modulus_len()];
+                let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(*padding, &rng, text.as_bytes(), &mut signature).unwrap();
                 part(&signature)
             }

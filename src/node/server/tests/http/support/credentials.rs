@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
@@ -9,7 +10,6 @@ use base64::{
 use oncekey_api::path;
 use oncekey_server::config::auth::{Auth, ClaimNames, DeviceAuth, KeySource, Tokens};
 use oncekey_x3dh::keys::AuthenticationKeyPair;
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use aws_lc_rs::signature::Ed25519KeyPair;
 use oncekey_api::path;
 use oncekey_types::{
     AccessKey, ByteString, DeviceId, OneTimePreKeyId, Seq, SignedPreKeyId, UnixSeconds, UserId,
@@ -16,7 +17,6 @@ use oncekey_x3dh::{
     },
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
 use super::{Request, libsignal::now_ms};

@@ -2,10 +2,10 @@
 
 use std::{cell::Cell, time::UNIX_EPOCH};
 
+use aws_lc_rs::signature::Ed25519KeyPair;
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use oncekey_types::ByteString;
 use rand::RngExt as _;
-use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
 use super::{Device, Request};
