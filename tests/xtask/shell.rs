@@ -21,9 +21,9 @@ pub(crate) const GO: &str = "target/go";
 /// The folder into which `setup-all` installs Gradle, actionlint, cargo-llvm-cov and mdBook.
 pub(crate) const TOOLS: &str = "target/tools";
 
-/// How the variables begin in which `cargo run` describes this crate. The build script of aws-lc
-/// watches some of them, so a cargo that inherited them would build aws-lc again, and everything that
-/// depends on it.
+/// How the variables begin in which `cargo run` describes this crate. If a build script watches one
+/// of them, a cargo that inherited them would build its crate again, and everything that depends on
+/// it.
 const CRATE_VARIABLES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
 
 pub(crate) fn root() -> &'static Path {

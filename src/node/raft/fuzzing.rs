@@ -189,7 +189,11 @@ fn requests() -> Vec<Vec<u8>> {
             traces: Vec::new(),
             timeout: std::time::Duration::from_secs(2),
         }),
-        request(ReadLeader { shard: GROUP, query: Query::Peek { user, devices: None } }),
+        request(ReadLeader {
+            shard: GROUP,
+            query: Query::Peek { user, devices: None },
+            vote: None,
+        }),
         request(Propose(ClusterCommand::Announce { node: NodeId(1), announcement })),
     ]
 }

@@ -41,7 +41,8 @@
 //! # Reads
 //!
 //! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and
-//! returns its commit index (Raft's ReadIndex, in `group/leadership.rs`). The node that got the
+//! returns its commit index (Raft's ReadIndex, in `group/leadership.rs`). With three voters, a
+//! follower's request is itself that confirmation. The node that got the
 //! query waits until its own replica has applied that index, and answers from there. If it has no
 //! replica, or the replica lags, the leader answers (`node/follower_read.rs`).
 //! [`Node::query_local`] and [`Node::query_any_replica`] read one replica without a quorum, and the

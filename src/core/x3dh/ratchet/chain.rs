@@ -16,7 +16,7 @@ pub(super) type Key = Zeroizing<[u8; 32]>;
 
 /// The public values that the sender of a chain has chosen for it.
 #[derive(Clone, Copy)]
-pub(super) struct ChainKeys<'a> {
+pub(super) struct ChainPublic<'a> {
     pub(super) ratchet_key: &'a DhPublic,
     pub(super) share: &'a [u8],
 }
@@ -36,7 +36,7 @@ impl Chain {
         root: &mut Key,
         dh: &SharedSecret,
         kem: Option<&KemSecret>,
-        public: ChainKeys<'_>,
+        public: ChainPublic<'_>,
     ) -> Self {
         // HKDF-Extract is an HMAC whose key is the salt.
         let extracted = mac(root, dh.as_bytes());

@@ -6,7 +6,7 @@ use rand_core::CryptoRng;
 use zeroize::Zeroizing;
 
 use super::{
-    chain::{ChainKeys, Key},
+    chain::{ChainPublic, Key},
     share::SHARE_BYTES,
 };
 use crate::{
@@ -38,8 +38,8 @@ pub(super) struct Header<'a> {
 }
 
 impl Header<'_> {
-    pub(super) fn chain_keys(&self) -> ChainKeys<'_> {
-        ChainKeys { ratchet_key: &self.ratchet_key, share: self.share }
+    pub(super) fn chain_public(&self) -> ChainPublic<'_> {
+        ChainPublic { ratchet_key: &self.ratchet_key, share: self.share }
     }
 
     fn write(&self, writer: Writer) -> Writer {

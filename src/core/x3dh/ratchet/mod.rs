@@ -20,7 +20,8 @@
 //! can break X25519. A KEM secret beside Diffie-Hellman in the root chain follows Apple's PQ3
 //! (Stebila, *Security analysis of the iMessage PQ3 protocol*, 2024). That one side always sends
 //! the keys follows UniKEM (Auerbach et al., *How to Compare Bandwidth Constrained Two-Party Secure
-//! Messaging Protocols*, USENIX Security 2025). This combination has no proof and no audit.
+//! Messaging Protocols*, USENIX Security 2025). This combination has no proof and no audit, and we
+//! have not compared the two extractions with the text of PQ3's analysis.
 //!
 //! Every message has a random nonce, although its key is meant to be used only once. A device that
 //! is restored from a backup derives the same message keys again. With a fixed nonce, it would then

@@ -13,7 +13,7 @@ use rand_core::CryptoRng;
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use super::{
-    chain::{Chain, ChainKeys, Key},
+    chain::{Chain, ChainPublic, Key},
     message::{Header, Message},
     share::{NextShare, SHARE_BYTES, Share},
 };
@@ -111,7 +111,7 @@ impl Sending {
         let dh = ratchet_key.diffie_hellman(peer)?;
         let (share, kem) = share.generate(&mut rng);
 
-        let public = ChainKeys { ratchet_key: ratchet_key.public(), share: &share.bytes };
+        let public = ChainPublic { ratchet_key: ratchet_key.public(), share: &share.bytes };
         let chain = Chain::start(root, &dh, kem.as_ref(), public);
         Ok(Self { ratchet_key, share, chain, previous })
     }
@@ -238,7 +238,7 @@ impl Ratchet {
         // RK, CKr = KDF_RK(RK, DH(SPK_B, DHr))
         let mut root = Key::new(*keys.root().as_bytes());
         let dh = spk.diffie_hellman(&header.ratchet_key)?;
-        let chain = Chain::start(&mut root, &dh, None, header.chain_keys());
+        let chain = Chain::start(&mut root, &dh, None, header.chain_public());
         let receiving = Receiving::new(header, chain);
         let decrypted = receiving.decrypt(&message, keys.transcript().as_bytes(), now)?;
 
@@ -325,11 +325,10 @@ impl Ratchet {
 
         // Derive the new receiving chain from a copy of the root key, and authenticate the message.
         // RK, CKr = KDF_RK(RK, DH(DHs, DHr), SS)
-        let (kem, next_share) =
-            self.sending.share.receive(header.share).ok_or(RatchetError::Malformed)?;
+        let kem = self.sending.share.receive(header.share).ok_or(RatchetError::Malformed)?;
         let dh = self.sending.ratchet_key.diffie_hellman(&header.ratchet_key)?;
         let mut root = self.root.clone();
-        let chain = Chain::start(&mut root, &dh, kem.as_ref(), header.chain_keys());
+        let chain = Chain::start(&mut root, &dh, kem.secret.as_ref(), header.chain_public());
         let decrypted = Receiving::new(header, chain).decrypt(message, &self.transcript, now)?;
 
         // PN says how many messages the peer has sent in the chain that now ends. Keep the keys of
@@ -341,7 +340,7 @@ impl Ratchet {
 
         // PN = Ns; DHs = GENERATE_DH(); RK, CKs = KDF_RK(RK, DH(DHs, DHr), SS)
         let previous = self.sending.chain.next;
-        let sending = Sending::start(&mut root, &header.ratchet_key, next_share, previous, rng)?;
+        let sending = Sending::start(&mut root, &header.ratchet_key, kem.next, previous, rng)?;
 
         // Nothing can fail from here on, so commit the new state.
         self.root = root;

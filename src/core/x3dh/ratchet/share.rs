@@ -55,18 +55,27 @@ impl NextShare {
     }
 }
 
+/// What follows from the share of the peer's new chain.
+pub(super) struct Received {
+    /// The KEM secret of that chain, if it has one.
+    pub(super) secret: Option<KemSecret>,
+    pub(super) next: NextShare,
+}
+
 impl Share {
-    /// Takes the share of the peer's chain that answers ours. Returns the KEM secret of that chain
-    /// if it has one, and our next share. Returns `None` if the peer's share is missing or invalid.
-    pub(super) fn receive(&self, peer: &[u8]) -> Option<(Option<KemSecret>, NextShare)> {
+    /// Takes the share of the peer's chain that answers ours. Returns `None` if it is missing or
+    /// invalid.
+    pub(super) fn receive(&self, peer: &[u8]) -> Option<Received> {
         match &self.key {
+            // We are the responder.
             Some(key) => {
                 let secret = key.decapsulate(&KemCiphertext::from_bytes(peer)?);
-                Some((Some(secret), NextShare::Key))
+                Some(Received { secret: Some(secret), next: NextShare::Key })
             }
+            // We are the initiator.
             None => {
                 let key = KemPreKeyPublic::from_bytes(peer).ok()?;
-                Some((None, NextShare::CiphertextFor(key)))
+                Some(Received { secret: None, next: NextShare::CiphertextFor(key) })
             }
         }
     }

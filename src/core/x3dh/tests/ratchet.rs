@@ -174,6 +174,7 @@ fn flipped_bits_and_cuts_are_refused_and_change_nothing() {
             let error = if short { RatchetError::Malformed } else { RatchetError::NotAuthentic };
             assert_eq!(refusal(&mut bob, &message[..at]), error);
         }
+        // Nor does its sender accept it as a reflection.
         refusal(&mut alice, &message);
         read(&mut bob, &message).unwrap();
     }

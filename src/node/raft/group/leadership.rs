@@ -1,25 +1,45 @@
 //! Confirms leadership before a read, and checks other nodes before leadership is transferred.
 //!
 //! A read needs proof that a quorum followed this leader after the read began, so that no other
-//! leader had been elected. openraft counts only the replies to requests that it sent after the
-//! read began. Its leader lease is not used, because a paused process or a clock jump can break it.
+//! leader had been elected. We use no lease, because a paused process or a clock jump can break it.
+//! Usually the proof is a round of heartbeats, of which openraft counts only those that it sent
+//! after the read began (Ongaro, *Consensus: Bridging Theory and Practice*, section 6.4).
+//!
+//! # One round trip
+//!
+//! A follower that asks for a read can bring the proof with it, which saves that round:
+//!
+//! 1. After the read has begun, the follower reads its own vote, and sends it along.
+//! 2. The leader checks that this is the vote by which it leads, and that the two nodes are a
+//!    quorum of each voter set.
+//!
+//! A later leader needs the votes of a quorum, and so of one of the two. But both still had this
+//! leader's vote after the read began, and a vote never goes back. So no later leader had been
+//! elected by then, and this leader has committed every write that was acknowledged before. Its
+//! commit index covers the writes of earlier leaders once it has committed an entry of its own.
+//!
+//! Neither vote may come from openraft's metrics, which can lag behind a vote that was granted. The
+//! follower's comes from its log store, which has a vote before anybody learns of it. The leader's
+//! comes from openraft's own state, because after a restart the log store would still show it as
+//! the leader, with an old commit index.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
-    ReadPolicy,
+    RaftState, ReadPolicy,
     errors::{LinearizableReadError, RaftError},
     raft::{AppendEntriesRequest, linearizable_read::LinearizerOption},
 };
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::{
     group::{batcher::LeaderError, raft_group::Group},
     replication::{
         network::{Append, AppendResponse, Heartbeat},
-        types::{LogId, Vote, is_quorum},
+        types::{LogId, TypeConfig, Vote, is_quorum},
     },
 };
 
@@ -36,7 +56,31 @@ pub(crate) struct GetApplied {
     pub(crate) group: ShardId,
 }
 
+/// The vote that a follower had after a read began.
+#[derive(Clone, Copy)]
+pub(crate) struct FollowerVote {
+    pub(crate) follower: NodeId,
+    pub(crate) vote: Vote,
+}
+
 impl Group {
+    /// Like [`Self::confirm_leadership`], for a read that another node has asked for. Sends no
+    /// heartbeats if that node's vote is proof enough.
+    pub(crate) async fn confirm_leadership_with(
+        &self,
+        asker: Option<FollowerVote>,
+    ) -> Result<LogIndex, LeaderError> {
+        let Some(asker) = asker else { return self.confirm_leadership().await };
+        let me = self.me;
+        let proven = self.raft.with_raft_state(move |state| read_index(state, me, asker)).await;
+        let Ok(Some(index)) = proven else { return self.confirm_leadership().await };
+
+        let applied = timeout(self.confirm_timeout(), self.applied_up_to(index)).await;
+        applied.map_err(|_| LeaderError::NotLeader { leader: None })?;
+        self.check_integrity().await?;
+        Ok(index)
+    }
+
     /// Performs a ReadIndex check: waits until a quorum has confirmed this leader and this replica
     /// has applied the read index. Returns that index. Any replica that has applied it can serve a
     /// linearizable read.
@@ -45,8 +89,7 @@ impl Group {
     /// that wants to serve the read can apply up to the read index without waiting for a later
     /// heartbeat.
     pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
-        // The heartbeat for this read may have to wait for the reply to an earlier one.
-        let timeout = CONFIRM_TIMEOUT + self.node_timeout() + 4 * self.liveness.round_trip();
+        let timeout = self.confirm_timeout();
         let read = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
         let confirmed = self.raft.ensure_linearizable(read).await;
         let read_log_id = confirmed.map_err(|error| match error {
@@ -57,13 +100,20 @@ impl Group {
             RaftError::Fatal(_) => LeaderError::Unknown,
         })?;
 
-        // Check integrity only now. A replica that became damaged while we waited has skipped
-        // entries, although Raft counts them as applied, so its state may be older than the read
-        // index.
-        if !self.integrity.may_serve().await {
-            return Err(LeaderError::NotLeader { leader: None });
-        }
+        self.check_integrity().await?;
         Ok(LogIndex(read_log_id.index()))
+    }
+
+    /// The heartbeat for a read may have to wait for the reply to an earlier one.
+    fn confirm_timeout(&self) -> Duration {
+        CONFIRM_TIMEOUT + self.node_timeout() + 4 * self.liveness.round_trip()
+    }
+
+    /// Call this only after the read index is applied. A replica that became damaged meanwhile has
+    /// skipped entries, although Raft counts them as applied, so its state may be older than that.
+    async fn check_integrity(&self) -> Result<(), LeaderError> {
+        let may_serve = self.integrity.may_serve().await;
+        may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
     }
 
     /// Whether `node` could lead in place of this node: it follows, and has applied nearly the
@@ -141,4 +191,17 @@ impl Group {
                 | AppendResponse::Conflict { .. })
         )
     }
+}
+
+/// Returns the commit index of the leader `me`, if the vote of `asker` proves that it covers every
+/// write from before the read. The module's overview has the argument.
+fn read_index(state: &RaftState<TypeConfig>, me: NodeId, asker: FollowerVote) -> Option<LogIndex> {
+    let vote = state.vote_ref();
+    let committed = state.local_committed()?;
+    let voter_sets = state.membership_state.effective().membership().get_joint_config();
+
+    let is_followed = state.server_state.is_leader() && asker.vote == *vote;
+    let has_own_commit = committed.leader_id == vote.leader_id;
+    let are_quorum = is_quorum(|voter| voter == me || voter == asker.follower, voter_sets);
+    (is_followed && has_own_commit && are_quorum).then_some(LogIndex(committed.index))
 }

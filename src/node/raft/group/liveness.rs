@@ -70,14 +70,25 @@ pub(crate) struct Pong {
 }
 
 /// The role that a live node is able to take.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) enum Fitness {
+    #[default]
     Leader,
-    /// The node is starting, is catching up, reaches no other node, was slow as a leader, or has a
+    /// The node is healthy, but was slow as a leader, and lets others
+    /// lead for a while.
+    Slow,
+    /// The node is starting, is catching up, reaches no other node, or has a
     /// [local alarm](crate::GroupAlarm::is_local).
     Follower,
     /// Its disk hangs or is too full for more entries, so its replicas are as good as gone.
     Stalled,
+}
+
+impl Fitness {
+    /// Whether the node's replicas are up to date and work.
+    pub(crate) fn is_healthy(self) -> bool {
+        matches!(self, Self::Leader | Self::Slow)
+    }
 }
 
 /// When a node counts as lost, in milliseconds.
@@ -171,7 +182,7 @@ struct PeerLiveness {
     last_ping: Option<Instant>,
     /// Why dialling the peer has failed, if it has since the last reply.
     unreachable: Option<String>,
-    /// Since when the peer has been alive and fit to lead. Meaningless while it is not alive.
+    /// Since when the peer has been alive and healthy. Meaningless while it is not alive.
     fit_since: Option<Instant>,
     /// When it last replied without being [stalled](Fitness::Stalled).
     last_available: Option<Instant>,
@@ -181,7 +192,7 @@ struct PeerLiveness {
     route: RelayRoute,
     round_trip: RoundTrip,
     leads: Leads,
-    cannot_lead: bool,
+    fitness: Fitness,
     is_in_reserve: bool,
     /// The route to the peer that was last logged, or `None` if the peer was logged as lost.
     reported: Option<RelayRoute>,
@@ -278,7 +289,12 @@ impl Liveness {
 
     /// Whether `node` is alive and reports that it is not fit to lead.
     pub(crate) fn cannot_lead(&self, node: NodeId) -> bool {
-        self.if_alive(node, |peer| peer.cannot_lead) == Some(true)
+        self.fitness(node).is_some_and(|fitness| fitness != Fitness::Leader)
+    }
+
+    /// What `node` reports about itself, if it is alive.
+    pub(crate) fn fitness(&self, node: NodeId) -> Option<Fitness> {
+        self.if_alive(node, |peer| peer.fitness)
     }
 
     /// How long `node` has been alive and without an alarm.
@@ -348,9 +364,9 @@ impl Liveness {
         self.if_alive(node, |peer| peer.is_in_reserve) == Some(true)
     }
 
-    /// Whether `node` is alive and fit to lead, and its disk has room for new keys.
+    /// Whether `node` is alive and healthy, and its disk has room for new keys.
     pub(crate) fn can_store(&self, node: NodeId) -> bool {
-        self.if_alive(node, |peer| !peer.is_in_reserve && !peer.cannot_lead) == Some(true)
+        self.if_alive(node, |peer| !peer.is_in_reserve && peer.fitness.is_healthy()) == Some(true)
     }
 
     pub(super) fn note_disk(&self, node: NodeId, is_in_reserve: bool) {
@@ -385,12 +401,11 @@ impl Liveness {
             peer.note_available(self.timing);
         }
 
-        let can_lead = fitness == Fitness::Leader;
-        // Reset `fit_since` with every reply while the peer is unfit to lead, for two reasons. A
+        // Reset `fit_since` with every reply while the peer is unhealthy, for two reasons. A
         // peer that is starting sends no pings yet, and `one_way_for` must not take that for a
         // one-way link. And `alive_for` must start from zero when an alarm clears, so that the peer
         // is not made a leader at once.
-        if peer.fit_since.is_none() || !can_lead || !self.counts_as_alive(peer) {
+        if peer.fit_since.is_none() || !fitness.is_healthy() || !self.counts_as_alive(peer) {
             peer.fit_since = Some(now);
         }
 
@@ -398,7 +413,7 @@ impl Liveness {
         peer.unreachable = None;
         peer.round_trip = round_trip;
         peer.leads = leads;
-        peer.cannot_lead = !can_lead;
+        peer.fitness = fitness;
         peer.route.clone_from(route);
     }
 

@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use oncekey_types::NodeId;
 use openraft::{async_runtime::Instant as _, metrics::RaftMetrics};
 use tokio::{
     task::JoinSet,
@@ -39,9 +40,9 @@ use crate::{
         alarm::{GroupAlarm, Stall},
         compare,
         elections::{ElectionPriority, ElectionTimer},
-        liveness::Liveness,
-        pace::{Pace, STANDBY_AFTER_SLOWNESS},
+        liveness::{Fitness, Liveness},
         raft_group::{Destination, Group},
+        slow_commits::{STANDBY_AFTER_SLOWNESS, SlowCommits},
         snapshots,
     },
     replication::{
@@ -166,7 +167,7 @@ struct Monitor {
     uncommitted: Stall,
     /// How long this replica has lagged behind its leader.
     lags: Stall,
-    pace: Pace,
+    slow_commits: SlowCommits,
     /// When a live leader was last seen, or else when the node started.
     leader_seen: Instant,
     /// When this node became a member, as far as it knows.
@@ -189,7 +190,7 @@ impl Monitor {
             commits: Stall::default(),
             uncommitted: Stall::default(),
             lags: Stall::default(),
-            pace: Pace::new(),
+            slow_commits: SlowCommits::new(),
             leader_seen: now,
             joined: now,
             heartbeat_at: now,
@@ -240,7 +241,7 @@ impl Monitor {
         }
         *self.group.alarm.lock() = alarm;
 
-        self.check_pace(&metrics);
+        self.check_slow_commits(&metrics);
         self.update_is_stuck(&metrics);
         self.update_destination();
 
@@ -382,24 +383,31 @@ impl Monitor {
 
     /// Puts this node on standby if it is a slow leader, and the other voters can do without it.
     ///
-    /// They cannot while one of three is on standby itself. So leadership does not go round in
-    /// circles when all nodes are slow.
-    fn check_pace(&mut self, metrics: &RaftMetrics<TypeConfig>) {
+    /// Only one voter stands by at a time. Otherwise an overload, which makes all nodes slow, would
+    /// leave one of them with every shard.
+    fn check_slow_commits(&mut self, metrics: &RaftMetrics<TypeConfig>) {
         let group = &self.group;
-        if !group.leads() || group.was_slow() {
-            self.pace = Pace::new();
+        let liveness = &group.liveness;
+        let is_slow = |voter: &NodeId| liveness.fitness(*voter) == Some(Fitness::Slow);
+        let slow_voter = metrics.membership_config.voter_ids().find(is_slow);
+
+        // Two voters may have gone on standby before either heard of the other. The lower id stays.
+        if slow_voter.is_some_and(|voter| voter < group.me) {
+            *group.found_slow.lock() = None;
+        }
+        if !group.leads() || group.was_slow() || slow_voter.is_some() {
+            self.slow_commits = SlowCommits::new();
             return;
         }
 
-        let liveness = &group.liveness;
         let applied = metrics.last_applied.map(|log_id| log_id.index);
         let round_trip =
             liveness.round_trip_among(metrics.membership_config.voter_ids(), |each| each.least);
-        if !self.pace.is_slow(metrics.last_log_index, applied, round_trip) {
+        if !self.slow_commits.is_slow(metrics.last_log_index, applied, round_trip) {
             return;
         }
 
-        let is_fit = |voter| liveness.is_alive(voter) && !liveness.cannot_lead(voter);
+        let is_fit = |voter| liveness.fitness(voter) == Some(Fitness::Leader);
         if is_quorum(is_fit, metrics.membership_config.membership().get_joint_config()) {
             *group.found_slow.lock() = Some(Instant::now());
             tracing::warn!(

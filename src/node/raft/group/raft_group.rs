@@ -28,8 +28,8 @@ use crate::{
     group::{
         alarm::GroupAlarm,
         liveness::{Liveness, ReadPoint},
-        pace::STANDBY_AFTER_SLOWNESS,
         replica::Replica,
+        slow_commits::STANDBY_AFTER_SLOWNESS,
     },
     replication::{
         applier::ApplyThread,

@@ -16,6 +16,7 @@ use crate::{
         Clock,
         fault::{BoxError, Fault, FaultSink},
     },
+    group::leadership::FollowerVote,
     group::{
         batcher::{Batcher, LeaderError},
         forwarder::Forwarder,
@@ -58,12 +59,14 @@ impl Shard {
         Some(TimestampMs(self.clock.now().0.saturating_sub(ago)))
     }
 
-    /// Reads linearizably, if this node leads the shard.
+    /// Reads linearizably, if this node leads the shard. `asker` is the vote of the node that has
+    /// passed the query on, if one has.
     pub(crate) async fn query_as_leader(
         &self,
         query: &Query,
+        asker: Option<FollowerVote>,
     ) -> Result<(QueryResult, LogIndex), LeaderError> {
-        self.group.confirm_leadership().await?;
+        self.group.confirm_leadership_with(asker).await?;
         self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
     }
 

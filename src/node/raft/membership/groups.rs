@@ -142,8 +142,13 @@ impl Groups {
             return Fitness::Stalled;
         }
 
-        let is_unfit = self.liveness.reaches_nobody() || self.all().any(|group| group.was_slow());
-        let mut fitness = if is_unfit { Fitness::Follower } else { Fitness::Leader };
+        let mut fitness = if self.liveness.reaches_nobody() {
+            Fitness::Follower
+        } else if self.all().any(|group| group.was_slow()) {
+            Fitness::Slow
+        } else {
+            Fitness::Leader
+        };
         for alarm in self.all().filter_map(|group| group.alarm()) {
             if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
                 return Fitness::Stalled;

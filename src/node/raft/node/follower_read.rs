@@ -3,6 +3,9 @@
 //! A follower or learner gets only an index from the leader (Raft's ReadIndex), waits until it has
 //! applied that entry, and reads its own replica. That spares the leader's disk and the link to it.
 //! If the node has no replica, or its replica lags or is damaged, the leader answers.
+//!
+//! Both requests carry this node's vote. With three voters that proves the leadership, so a read
+//! takes [one round trip](crate::group::leadership#one-round-trip).
 
 use std::time::Duration;
 
@@ -11,7 +14,10 @@ use oncekey_types::{LogIndex, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::group::{batcher::LeaderError, shard::Shard};
+use crate::{
+    group::{batcher::LeaderError, shard::Shard},
+    replication::types::Vote,
+};
 
 /// How long a read waits for this node's replica before it asks the leader, too.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
@@ -24,12 +30,16 @@ pub(crate) type Answer = (QueryResult, LogIndex);
 pub(crate) struct ReadLeader {
     pub(crate) shard: ShardId,
     pub(crate) query: Query,
+    /// The vote that the sender had after the read began.
+    pub(crate) vote: Option<Vote>,
 }
 
 /// Asks a shard's leader for its [read index](crate::group::raft_group::Group::confirm_leadership).
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetReadIndex {
     pub(crate) shard: ShardId,
+    /// The vote that the sender had after the read began.
+    pub(crate) vote: Option<Vote>,
 }
 
 /// One attempt to read from a shard that another node leads.
@@ -67,13 +77,14 @@ impl FollowerRead<'_> {
     }
 
     async fn read_leader(&self) -> Result<Answer, LeaderError> {
-        let request = ReadLeader { shard: self.shard.id(), query: self.query.clone() };
+        let vote = self.shard.group.log.vote();
+        let request = ReadLeader { shard: self.shard.id(), query: self.query.clone(), vote };
         self.shard.group.pool.call(self.leader, request, self.timeout).await?
     }
 
     /// Gets a read index from the leader, and reads this node's replica once it has caught up.
     async fn read_own_replica(&self) -> Result<Answer, LeaderError> {
-        let request = GetReadIndex { shard: self.shard.id() };
+        let request = GetReadIndex { shard: self.shard.id(), vote: self.shard.group.log.vote() };
         let index = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
 
         // If the replica is slow or cannot answer, send the whole query to the leader as well, and

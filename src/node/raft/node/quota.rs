@@ -16,7 +16,7 @@ use oncekey_state_machine::command::Command;
 use oncekey_types::{NodeId, ShardId};
 use tokio::time::sleep_until;
 
-use crate::{group::liveness::Fitness, membership::groups::Groups, node::error::SubmitError};
+use crate::{membership::groups::Groups, node::error::SubmitError};
 
 const RECLAIM_EVERY: Duration = Duration::from_millis(500);
 /// A rough upper bound for the memtables of all shards together.
@@ -40,7 +40,7 @@ pub(super) fn check(groups: &Groups, shard: ShardId, command: &Command) -> Resul
     let Some(full) = voters.iter().find(is_full) else { return Ok(()) };
 
     let can_store = |voter: &&NodeId| match **voter {
-        voter if voter == groups.me => !is_own_disk_full && groups.fitness() == Fitness::Leader,
+        voter if voter == groups.me => !is_own_disk_full && groups.fitness().is_healthy(),
         voter => groups.liveness.can_store(voter),
     };
     if 2 * voters.iter().filter(can_store).count() > voters.len() {

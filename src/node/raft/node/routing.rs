@@ -210,7 +210,7 @@ pub(crate) async fn read(
 ) -> Result<LeaderReply<Answer>, SubmitError> {
     let attempt = move |leader: NodeId, timeout: Duration| async move {
         if leader == groups.me {
-            return shard.query_as_leader(query).await;
+            return shard.query_as_leader(query, None).await;
         }
         // Boxed to keep the future of each request small.
         Box::pin(FollowerRead { shard, query, leader, timeout }.run()).await

@@ -19,7 +19,7 @@ use crate::{
     group::{
         batcher::LeaderError,
         forwarder::{ForwardCommands, Outcomes},
-        leadership::GetApplied,
+        leadership::{FollowerVote, GetApplied},
         liveness::{Fitness, Leads, Ping, Pong},
         raft_group::Group,
         shard::Shard,
@@ -227,11 +227,15 @@ impl Started {
                 let reply = time::timeout(timeout, batcher.submit(*command, trace)).await;
                 Ok(reply.unwrap_or(Err(LeaderError::Unknown)))
             }),
-            ReadLeader::KIND => request.answer(|ReadLeader { shard, query }| async move {
-                Ok(self.shard(shard)?.query_as_leader(&query).await)
-            }),
-            GetReadIndex::KIND => request.answer(|GetReadIndex { shard }| async move {
-                Ok(self.shard(shard)?.group.confirm_leadership().await)
+            ReadLeader::KIND => {
+                request.answer(move |ReadLeader { shard, query, vote }| async move {
+                    let asker = vote.map(|vote| FollowerVote { follower: from, vote });
+                    Ok(self.shard(shard)?.query_as_leader(&query, asker).await)
+                })
+            }
+            GetReadIndex::KIND => request.answer(move |GetReadIndex { shard, vote }| async move {
+                let asker = vote.map(|vote| FollowerVote { follower: from, vote });
+                Ok(self.shard(shard)?.group.confirm_leadership_with(asker).await)
             }),
             ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {
                 let shard = self.shard(shard)?;

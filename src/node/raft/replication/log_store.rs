@@ -137,6 +137,11 @@ impl LogStore {
         Ok(())
     }
 
+    /// The last vote on disk. No other node can know of a later one.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.positions.lock().vote
+    }
+
     pub(crate) fn last(&self) -> Option<LogId> {
         self.positions.lock().last
     }
@@ -248,7 +253,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.positions.lock().vote)
+        Ok(self.vote())
     }
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct Expected<'a> {
 
 /// Checks that `body` matches `digest`, the value of the signed header `Content-Digest`.
 pub(crate) fn check_body(digest: &str, body: &[u8]) -> Result<(), Problem> {
-    // Without the SHA extensions of the processor, aws-lc is twice as fast as `sha2`.
+    // Without the SHA extensions of the processor, aws-lc's assembly is faster than `sha2`.
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body);
     if digest != content_digest_with(hash.as_ref()) {
         return Err(invalid("content-digest does not match the body"));

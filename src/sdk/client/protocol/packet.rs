@@ -86,7 +86,7 @@ pub(crate) enum Body {
         receipts: Vec<MessageId>,
         /// These transmissions could not be decrypted, and must be resent in a new session.
         unreadable: Vec<(MessageId, u32)>,
-        /// A ratchet message with [`Acks`], in the session in which the confirmed messages arrived.
+        /// A ratchet message with [`Acks`], in a session in which messages have arrived.
         /// It acknowledges the handshake, and advances the ratchet even if only one side writes.
         answer: Option<Ciphertext>,
     },

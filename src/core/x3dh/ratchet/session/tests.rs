@@ -71,20 +71,16 @@ fn chains_read(robbed: usize, broken: Broken) -> usize {
         let message = Message::parse(&next.message).unwrap();
         let header = &message.header;
 
-        // A chain answers the keys of the one before it. The thief has those of the stolen chain,
-        // and of the later ones only what he can break. He guesses the others.
-        let is_stolen = read == 1;
-        let guess = RatchetKey::generate(&mut rand::rng());
-        let ratchet_key =
-            if is_stolen || broken.curves { &previous.sender.ratchet_key } else { &guess };
-        let dh = ratchet_key.diffie_hellman(&header.ratchet_key).unwrap();
-        let (kem, _) = previous.sender.share.receive(header.share).unwrap();
-        let kem = kem.filter(|_| is_stolen || broken.ml_kem);
+        // A chain answers the keys of the one before it. The thief has those if he can break them.
+        // Otherwise he tries the stolen ones, which fit at first, and again if a side reuses a key.
+        let keys_if = |is_broken| if is_broken { &previous.sender } else { &stolen.sending };
+        let dh = keys_if(broken.curves).ratchet_key.diffie_hellman(&header.ratchet_key).unwrap();
+        let kem = keys_if(broken.ml_kem).share.receive(header.share).and_then(|kem| kem.secret);
 
-        // If the sides have left the KEM secret out, he does so, too.
+        // The chain may have no KEM secret, or the sides may have left it out.
         let found = [kem, None].into_iter().find_map(|kem| {
             let mut root = stolen.root.clone();
-            let mut chain = Chain::start(&mut root, &dh, kem.as_ref(), header.chain_keys());
+            let mut chain = Chain::start(&mut root, &dh, kem.as_ref(), header.chain_public());
             opens(&mut chain, &message).then_some(root)
         });
         match found {
@@ -110,4 +106,19 @@ fn a_session_heals_unless_both_the_curves_and_ml_kem_are_broken() {
             assert_eq!(chains_read(earlier + RESPONDER, broken), responder_robbed, "{broken:?}");
         }
     }
+}
+
+#[test]
+fn the_responder_erases_its_kem_secret_with_its_ratchet_key() {
+    let (mut responder, chains) = conversation(RESPONDER);
+    let ended = &chains[0].sender;
+    let secrets = [ended.ratchet_key.secret().as_slice(), &*ended.share.key.as_ref().unwrap().0];
+    let stored_secrets = |ratchet: &Ratchet| {
+        let stored = ratchet.to_bytes();
+        secrets.map(|secret| stored.windows(secret.len()).any(|bytes| bytes == secret))
+    };
+
+    assert_eq!(stored_secrets(&responder), [true, true]);
+    responder.decrypt(&chains[1].message, NOW, &mut rand::rng()).unwrap();
+    assert_eq!(stored_secrets(&responder), [false, false]);
 }

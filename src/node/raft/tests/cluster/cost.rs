@@ -28,6 +28,35 @@ async fn fetches_that_arrive_during_a_commit_share_one_entry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_at_one_of_three_voters_takes_one_request_and_one_round_trip() {
+    const READS: u32 = 20;
+    let (cluster, continents) = Continents::start().await;
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
+    sleep(Duration::from_secs(10)).await;
+
+    let query = summary(bob(), DeviceId(1));
+    let read = async |node| cluster.nodes[&node].query(&query, Instant::now() + DEADLINE).await;
+    let leader = read(NodeId(1)).await.unwrap().leader;
+    for follower in cluster.nodes.keys().copied().filter(|node| *node != leader) {
+        continents.requests.lock().clear();
+        let began = Instant::now();
+        for _ in 0..READS {
+            read(follower).await.unwrap();
+        }
+
+        let took = began.elapsed();
+        let round_trip = distance::round_trip(follower, leader);
+        assert!(took / READS < round_trip + Duration::from_millis(5), "node {follower}: {took:?}");
+
+        // The leader sends a heartbeat a second to both followers of both groups in any case.
+        let requests = continents.requests.lock().clone();
+        let count = |kind| requests.iter().filter(|sent| **sent == kind).count() as u64;
+        assert_eq!(count(reads::GET_READ_INDEX), u64::from(READS));
+        assert!(count(reads::HEARTBEAT) <= 4 * (took.as_secs() + 1), "{requests:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_timers_of_an_idle_node_expire_together() {
     let mut cluster = Cluster::planned(1, 100_000);
     cluster.start_with(Arc::<Continents>::default().configs(&cluster).remove(0)).await;

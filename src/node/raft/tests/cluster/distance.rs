@@ -99,11 +99,14 @@ impl Continents {
             sleep_until(next).await;
         }
 
-        let round_trip = Duration::from_millis(match from.0 + to.0 {
-            3 => 80,
-            4 => 120,
-            _ => 150,
-        });
-        Verdict::DeliverAt(left + round_trip / 2)
+        Verdict::DeliverAt(left + round_trip(from, to) / 2)
     }
+}
+
+pub(crate) fn round_trip(from: NodeId, to: NodeId) -> Duration {
+    Duration::from_millis(match from.0 + to.0 {
+        3 => 80,
+        4 => 120,
+        _ => 150,
+    })
 }

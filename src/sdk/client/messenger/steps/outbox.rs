@@ -64,7 +64,7 @@ impl Step<'_> {
     }
 
     /// Queues the pending replies to the devices of `user`. Replies are built only when the outbox
-    /// is read, so that one envelope answers everything that a device has sent in a session.
+    /// is read, so that one envelope answers everything that a device has sent.
     pub(in crate::messenger) fn reply(&self, user: &UserId) -> Result<()> {
         let owed = self.tx.owed_replies(user)?;
         for from_device in owed.chunk_by(|one, two| one.from == two.from) {

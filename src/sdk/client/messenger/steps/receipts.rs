@@ -4,7 +4,7 @@
 //! ratchet message carries [`Acks`], which repeat the receipts that the peer may have missed. A
 //! receipt is repeated until it is *settled*: the peer's acks show that it no longer waits for it.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use oncekey_trust::protocol::{
     Expiry, PeerDevice, Reason, SessionId,
@@ -57,30 +57,11 @@ impl Step<'_> {
 
     /// Builds the replies with the receipts and resend requests that `peer` is owed for `arrivals`.
     ///
-    /// Each session gets a reply of its own, because two ratchet messages would need a larger
-    /// envelope, which would stand out. What arrived outside any session joins the first.
+    /// The peer also gets a ratchet message in each session that it has used. That acknowledges the
+    /// handshake, and advances the ratchet even if only the peer ever writes. Two ratchet messages
+    /// would need a larger envelope, which would stand out. So each further session gets a reply of
+    /// its own, without receipts.
     pub(super) fn replies_to(&self, peer: &PeerDevice, arrivals: &[Arrival]) -> Result<Vec<Body>> {
-        let first = arrivals.iter().find_map(|arrival| arrival.session);
-        let mut by_session: Vec<(Option<SessionId>, Vec<&Arrival>)> = Vec::new();
-        for arrival in arrivals {
-            let session = arrival.session.or(first);
-            match by_session.iter_mut().find(|(other, _)| *other == session) {
-                Some((_, same)) => same.push(arrival),
-                None => by_session.push((session, vec![arrival])),
-            }
-        }
-        by_session
-            .iter()
-            .map(|(session, arrivals)| self.reply_in(peer, *session, arrivals))
-            .collect()
-    }
-
-    fn reply_in(
-        &self,
-        peer: &PeerDevice,
-        session: Option<SessionId>,
-        arrivals: &[&Arrival],
-    ) -> Result<Body> {
         let mut receipts = Vec::new();
         let mut unreadable = Vec::new();
         for Arrival { owed, transmission, .. } in arrivals {
@@ -93,18 +74,19 @@ impl Step<'_> {
             }
         }
 
-        // A ratchet message acknowledges the handshake, and advances the ratchet even if only the
-        // peer ever writes.
-        let mut answer = None;
-        if let Some(id) = session
-            && let Some(session) = self.tx.session(id, peer)?
-        {
+        let mut answers = Vec::new();
+        for id in BTreeSet::from_iter(arrivals.iter().filter_map(|arrival| arrival.session)) {
+            let Some(session) = self.tx.session(id, peer)? else { continue };
             let mut acks = self.acks_for(&session, 0)?;
             acks.receipts.retain(|id| !receipts.contains(id));
-            answer = Some(self.encrypt(session, &encode(&acks))?);
+            answers.push(self.encrypt(session, &encode(&acks))?);
         }
 
-        Ok(Body::Reply { receipts, unreadable, answer })
+        // The resend requests go last, because their effect depends on which sessions are answered.
+        let last = Body::Reply { receipts, unreadable, answer: answers.pop() };
+        let bare =
+            |answer| Body::Reply { receipts: vec![], unreadable: vec![], answer: Some(answer) };
+        Ok(answers.into_iter().map(bare).chain([last]).collect())
     }
 
     /// Decrypts the ratchet message of a reply, and applies its acks.

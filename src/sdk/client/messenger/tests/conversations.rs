@@ -185,7 +185,18 @@ async fn short_messages_look_alike_whether_first_later_or_a_receipt() {
 }
 
 #[tokio::test]
-async fn the_receipts_for_two_sessions_take_two_of_the_smallest_envelopes() {
+async fn the_receipt_for_forty_messages_takes_the_smallest_envelope() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    for _ in 0..40 {
+        world.write(&alice, "bob", "hello").await;
+    }
+    sizes(&world, &alice, &bob).await;
+    assert_eq!(sizes(&world, &bob, &alice).await, [SIZES[0]]);
+}
+
+#[tokio::test]
+async fn the_replies_in_two_sessions_take_two_of_the_smallest_envelopes() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     world.write(&alice, "bob", "in the old session").await;

@@ -17,24 +17,25 @@ pub(super) const STANDBY_AFTER_SLOWNESS: Duration = Duration::from_secs(600);
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// The most lateness that one entry counts for, so that a single stall does not make a leader slow.
 const LATE_MAX: Duration = Duration::from_secs(1);
-/// A leader is slow when its [`Pace::debt`] reaches this.
-const DEBT_MAX: Duration = Duration::from_secs(5);
+/// A leader is slow when its [`SlowCommits::score`] reaches this.
+const SCORE_MAX: Duration = Duration::from_secs(5);
 
 /// Times one entry after another, from the log until it is applied.
-pub(super) struct Pace {
+pub(super) struct SlowCommits {
     /// The index of the entry that is being timed.
     watched: Option<u64>,
     wait: Stall,
     /// Grows by two seconds for each second in which the watched entry is late, and otherwise
-    /// shrinks by one. So it grows if entries are late for more than a third of the time.
-    debt: Duration,
+    /// shrinks by one. So it grows if entries are late for more than a third of the time. It stands
+    /// still once an entry is later than [`LATE_MAX`].
+    score: Duration,
     checked: Instant,
 }
 
-impl Pace {
+impl SlowCommits {
     pub(super) fn new() -> Self {
         let checked = Instant::now();
-        Self { watched: None, wait: Stall::default(), debt: Duration::ZERO, checked }
+        Self { watched: None, wait: Stall::default(), score: Duration::ZERO, checked }
     }
 
     /// Takes the indexes of the `last` and of the last `applied` entry, and returns whether the
@@ -54,13 +55,13 @@ impl Pace {
         let late_by = waited.saturating_sub(LATE_AFTER + 4 * round_trip);
         let passed = std::mem::replace(&mut self.checked, Instant::now()).elapsed();
         if late_by.is_zero() {
-            self.debt = self.debt.saturating_sub(passed);
+            self.score = self.score.saturating_sub(passed);
         } else if late_by <= LATE_MAX {
-            // The debt is capped, so that a leader which had to go on is not slow for long after.
-            self.debt = DEBT_MAX.min(self.debt + 2 * passed.min(late_by));
+            // The score is capped, so that a leader which had to go on is not slow for long after.
+            self.score = SCORE_MAX.min(self.score + 2 * passed.min(late_by));
         }
 
-        self.debt == DEBT_MAX
+        self.score == SCORE_MAX
     }
 }
 
@@ -73,10 +74,10 @@ mod tests {
     /// The number of the entry at which a leader is found slow, if its entries take these times.
     async fn slow_at(took_ms: &[u64], round_trip_ms: u64) -> Option<u64> {
         let round_trip = Duration::from_millis(round_trip_ms);
-        let mut pace = Pace::new();
+        let mut commits = SlowCommits::new();
         for (index, took_ms) in (1..).zip(took_ms) {
             for _ in 0..took_ms / 50 {
-                if pace.is_slow(Some(index), Some(index - 1), round_trip) {
+                if commits.is_slow(Some(index), Some(index - 1), round_trip) {
                     return Some(index);
                 }
                 advance(Duration::from_millis(50)).await;
