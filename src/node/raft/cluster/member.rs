@@ -95,7 +95,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 11, oldest: 11 }
+        Self { newest: 12, oldest: 12 }
     }
 }
 
