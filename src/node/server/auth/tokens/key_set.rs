@@ -149,7 +149,10 @@ const MALFORMED: &str = "is malformed";
 fn rsa(jwk: &Value, parameters: &'static RsaParameters) -> Result<PublicKey, &'static str> {
     let n = number(&jwk["n"])?;
     let e = number(&jwk["e"])?;
-    if !(2048 / 8..=8192 / 8).contains(&n.len()) {
+
+    // Some generators make "2048-bit" keys of 2047 bits, with which aws-lc verifies nothing.
+    let bits = 8 * n.len() - n[0].leading_zeros() as usize;
+    if !(2048..=8192).contains(&bits) {
         return Err("does not have 2048 to 8192 bits");
     }
     Ok(PublicKey::Rsa(parameters, RsaPublicKeyComponents { n, e }))

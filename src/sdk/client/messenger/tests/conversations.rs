@@ -165,7 +165,7 @@ async fn sizes(world: &World, from: &App, to: &App) -> Vec<usize> {
     envelopes.iter().map(Vec::len).collect()
 }
 
-/// `message-format.md` promises these lengths, for names that are as long as a UUID.
+/// `message-format.md` promises these lengths, for names and ids that are as long as a UUID.
 #[tokio::test]
 async fn short_messages_look_alike_whether_first_later_or_a_receipt() {
     let world = World::new();
@@ -174,11 +174,12 @@ async fn short_messages_look_alike_whether_first_later_or_a_receipt() {
     let bob = world.first(&format!("{bob_name}/1")).await;
 
     for (from, to, name, text_bytes) in [
-        (&alice, &bob, &bob_name, 400),
-        (&alice, &bob, &bob_name, 590),
-        (&bob, &alice, &alice_name, 590),
+        (&alice, &bob, &bob_name, 370),
+        (&alice, &bob, &bob_name, 560),
+        (&bob, &alice, &alice_name, 560),
     ] {
-        world.write(from, name, &"x".repeat(text_bytes)).await;
+        let id = format!("{text_bytes:036}");
+        from.send(&id, &[name], vec![0; text_bytes]).await.unwrap();
         assert_eq!(sizes(&world, from, to).await, [SIZES[0]], "a text of {text_bytes} bytes");
         assert_eq!(sizes(&world, to, from).await, [SIZES[0]], "its receipt");
     }

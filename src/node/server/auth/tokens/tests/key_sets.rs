@@ -65,7 +65,7 @@ fn keys_that_cannot_be_used_are_skipped_and_explained_if_there_is_no_other() {
         (with(rsa(), "key_ops", json!(["encrypt"])), "is not for signatures"),
         (with(rsa(), "alg", "RSA-OAEP"), "has an algorithm that is not supported"),
         (with(rsa(), "alg", "ES256"), "has a type that does not fit"),
-        (with(rsa(), "n", URL_SAFE_NO_PAD.encode([255; 128])), "does not have 2048 to 8192 bits"),
+        (with(rsa(), "n", URL_SAFE_NO_PAD.encode([127; 256])), "does not have 2048 to 8192 bits"),
         (with(rsa(), "e", 65537), "is malformed"),
         (with(ed.clone(), "x", "AAAA"), "is malformed"),
         (with(ed, "crv", "Ed448"), "has a type or a curve"),
