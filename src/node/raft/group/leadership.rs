@@ -15,13 +15,17 @@
 //!
 //! A later leader needs the votes of a quorum, and so of one of the two. But both still had this
 //! leader's vote after the read began, and a vote never goes back. So no later leader had been
-//! elected by then, and this leader has committed every write that was acknowledged before. Its
-//! commit index covers the writes of earlier leaders once it has committed an entry of its own.
+//! elected by then, and this leader has committed every write that was acknowledged before.
+//!
+//! The leader must also have committed an entry of its own. Only then does its commit index cover
+//! the writes of earlier leaders, and no earlier leader's voter sets can still elect anybody. Its
+//! own latest voter sets are then at most one step of joint consensus from the committed ones, so
+//! their quorums overlap.
 //!
 //! Neither vote may come from openraft's metrics, which can lag behind a vote that was granted. The
 //! follower's comes from its log store, which has a vote before anybody learns of it. The leader's
-//! comes from openraft's own state, because after a restart the log store would still show it as
-//! the leader, with an old commit index.
+//! comes from openraft's own state, which stops leading at a restart. The log store would then
+//! still show this node as the leader, with an old commit index.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -36,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
+    environment::poll::poll_once,
     group::{batcher::LeaderError, raft_group::Group},
     replication::{
         network::{Append, AppendResponse, Heartbeat},
@@ -81,13 +86,18 @@ impl Group {
         Ok(index)
     }
 
+    /// Sends the commit index at once, if it is beyond what a follower that wants to read knows as
+    /// `committed`. Otherwise the index would wait for the next entry, and then queue behind it.
+    pub(crate) fn announce_commits_after(&self, committed: LogIndex) {
+        if self.log.committed().is_some_and(|own| own.index > committed.0) {
+            // If openraft's queue is full, the follower only waits a little longer.
+            let _ = poll_once(self.raft.trigger().heartbeat());
+        }
+    }
+
     /// Performs a ReadIndex check: waits until a quorum has confirmed this leader and this replica
     /// has applied the read index. Returns that index. Any replica that has applied it can serve a
     /// linearizable read.
-    ///
-    /// The heartbeats that openraft sends for this check also carry the commit index. So a follower
-    /// that wants to serve the read can apply up to the read index without waiting for a later
-    /// heartbeat.
     pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
         let timeout = self.confirm_timeout();
         let read = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
@@ -200,8 +210,10 @@ fn read_index(state: &RaftState<TypeConfig>, me: NodeId, asker: FollowerVote) ->
     let committed = state.local_committed()?;
     let voter_sets = state.membership_state.effective().membership().get_joint_config();
 
-    let is_followed = state.server_state.is_leader() && asker.vote == *vote;
+    let is_leader = state.server_state.is_leader();
+    let has_same_vote = asker.vote == *vote;
     let has_own_commit = committed.leader_id == vote.leader_id;
     let are_quorum = is_quorum(|voter| voter == me || voter == asker.follower, voter_sets);
-    (is_followed && has_own_commit && are_quorum).then_some(LogIndex(committed.index))
+    let is_proven = is_leader && has_same_vote && has_own_commit && are_quorum;
+    is_proven.then_some(LogIndex(committed.index))
 }

@@ -292,6 +292,13 @@ impl Liveness {
         self.fitness(node).is_some_and(|fitness| fitness != Fitness::Leader)
     }
 
+    /// The other live node with the lowest id that reports to be [slow](Fitness::Slow).
+    pub(super) fn lowest_slow_node(&self) -> Option<NodeId> {
+        let is_slow =
+            |peer: &PeerLiveness| peer.fitness == Fitness::Slow && self.counts_as_alive(peer);
+        self.peers.lock().iter().find(|(_, peer)| is_slow(peer)).map(|(node, _)| *node)
+    }
+
     /// What `node` reports about itself, if it is alive.
     pub(crate) fn fitness(&self, node: NodeId) -> Option<Fitness> {
         self.if_alive(node, |peer| peer.fitness)

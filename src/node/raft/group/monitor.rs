@@ -27,7 +27,6 @@ use std::{
     time::Duration,
 };
 
-use oncekey_types::NodeId;
 use openraft::{async_runtime::Instant as _, metrics::RaftMetrics};
 use tokio::{
     task::JoinSet,
@@ -383,19 +382,20 @@ impl Monitor {
 
     /// Puts this node on standby if it is a slow leader, and the other voters can do without it.
     ///
-    /// Only one voter stands by at a time. Otherwise an overload, which makes all nodes slow, would
+    /// Only one node stands by at a time. Otherwise an overload, which makes all nodes slow, could
     /// leave one of them with every shard.
     fn check_slow_commits(&mut self, metrics: &RaftMetrics<TypeConfig>) {
         let group = &self.group;
         let liveness = &group.liveness;
-        let is_slow = |voter: &NodeId| liveness.fitness(*voter) == Some(Fitness::Slow);
-        let slow_voter = metrics.membership_config.voter_ids().find(is_slow);
+        let slow_node = liveness.lowest_slow_node();
 
-        // Two voters may have gone on standby before either heard of the other. The lower id stays.
-        if slow_voter.is_some_and(|voter| voter < group.me) {
+        // Two nodes may have gone on standby before either heard of the other. Only the one with the
+        // lower id stays on standby.
+        if group.was_slow() && slow_node.is_some_and(|node| node < group.me) {
             *group.found_slow.lock() = None;
+            tracing::info!("another node is slow as well, so this one may lead again");
         }
-        if !group.leads() || group.was_slow() || slow_voter.is_some() {
+        if !group.leads() || group.was_slow() || slow_node.is_some() {
             self.slow_commits = SlowCommits::new();
             return;
         }
@@ -407,7 +407,7 @@ impl Monitor {
             return;
         }
 
-        let is_fit = |voter| liveness.fitness(voter) == Some(Fitness::Leader);
+        let is_fit = |voter| voter != group.me && liveness.fitness(voter) == Some(Fitness::Leader);
         if is_quorum(is_fit, metrics.membership_config.membership().get_joint_config()) {
             *group.found_slow.lock() = Some(Instant::now());
             tracing::warn!(

@@ -4,8 +4,8 @@
 //! applied that entry, and reads its own replica. That spares the leader's disk and the link to it.
 //! If the node has no replica, or its replica lags or is damaged, the leader answers.
 //!
-//! Both requests carry this node's vote. With three voters that proves the leadership, so a read
-//! takes [one round trip](crate::group::leadership#one-round-trip).
+//! Both requests carry this node's vote. If this node is one of three voters, that proves the
+//! leadership, so a read takes [one round trip](crate::group::leadership#one-round-trip).
 
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub(crate) struct GetReadIndex {
     pub(crate) shard: ShardId,
     /// The vote that the sender had after the read began.
     pub(crate) vote: Option<Vote>,
+    /// The last entry that the sender knows to be committed.
+    pub(crate) committed: LogIndex,
 }
 
 /// One attempt to read from a shard that another node leads.
@@ -84,7 +86,9 @@ impl FollowerRead<'_> {
 
     /// Gets a read index from the leader, and reads this node's replica once it has caught up.
     async fn read_own_replica(&self) -> Result<Answer, LeaderError> {
-        let request = GetReadIndex { shard: self.shard.id(), vote: self.shard.group.log.vote() };
+        let log = &self.shard.group.log;
+        let committed = LogIndex(log.committed().map_or(0, |committed| committed.index));
+        let request = GetReadIndex { shard: self.shard.id(), vote: log.vote(), committed };
         let index = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
 
         // If the replica is slow or cannot answer, send the whole query to the leader as well, and

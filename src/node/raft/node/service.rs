@@ -233,9 +233,11 @@ impl Started {
                     Ok(self.shard(shard)?.query_as_leader(&query, asker).await)
                 })
             }
-            GetReadIndex::KIND => request.answer(move |GetReadIndex { shard, vote }| async move {
-                let asker = vote.map(|vote| FollowerVote { follower: from, vote });
-                Ok(self.shard(shard)?.group.confirm_leadership_with(asker).await)
+            GetReadIndex::KIND => request.answer(move |request: GetReadIndex| async move {
+                let group = &self.shard(request.shard)?.group;
+                let asker = request.vote.map(|vote| FollowerVote { follower: from, vote });
+                group.announce_commits_after(request.committed);
+                Ok(group.confirm_leadership_with(asker).await)
             }),
             ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {
                 let shard = self.shard(shard)?;

@@ -142,6 +142,10 @@ impl LogStore {
         self.positions.lock().vote
     }
 
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.positions.lock().committed
+    }
+
     pub(crate) fn last(&self) -> Option<LogId> {
         self.positions.lock().last
     }
