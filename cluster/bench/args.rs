@@ -2,17 +2,18 @@
 
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
-use anyhow::{Context as _, Result};
-use clap::{Parser, Subcommand, ValueEnum as _, ValueHint, value_parser};
+use anyhow::{Context as _, Result, ensure};
+use clap::{Parser, Subcommand, ValueHint, value_parser};
 use oncekey_admin::issuer::{AUDIENCE, ISSUER};
 use oncekey_cli::input::CaArgument;
+use oncekey_types::limits::NODES_MAX;
 
 use crate::{
     designs, failover,
     load::Plan,
     messages,
     rivals::{self, Rival},
-    workload::Workload,
+    workload::{Profile, Workload},
 };
 
 /// The nodes with which a local cluster begins.
@@ -25,19 +26,18 @@ const REMOTE: &str = "Your own nodes";
 
 /// Measure what the whole life of a one-time prekey costs: its upload, its storage and its fetch.
 ///
-/// Without options, this starts three nodes with TLS and tokens in the temporary directory (see
+/// Without options, this starts three nodes with TLS and authentication in the temporary directory (see
 /// TMPDIR), and takes a few minutes. The nodes run the program oncekey beside this one, or the one
 /// that ONCEKEY_BIN names.
 ///
-/// The clients send the requests of the client library. First, devices publish 82 X25519 and 40
-/// ML-KEM-1024 prekeys. Then they get first contacts: the sender looks the recipient up and fetches
-/// one key of each kind, and the recipient looks the sender up. After ten first contacts, a device
-/// reads the status of both pools and refills them. More devices are published whenever a run might
-/// use up the keys, because nodes limit how fast a device is drained. The report names the final
-/// amount of data.
+/// The clients send the requests of a backend, or with --profile library those of the client
+/// library. First, devices publish their keys. Then they get first contacts, each of which takes one
+/// X25519 and one ML-KEM-1024 prekey, and they refill their pools. Each device gets at most 140, so
+/// more devices are published whenever a run might need them. The report names the final amount of
+/// data.
 ///
 /// The tables show medians of the runs, but `max` is the maximum of all. The latency of a fetch
-/// includes its concurrent lookup. `CPU` is the time of all servers for one device or one first
+/// includes the library's concurrent lookup, and `read` is the recipient's count or lookup. `CPU` is the time of all servers for one device or one first
 /// contact, with the compactions that follow; `busiest` is that of the server with the most,
 /// `front` that of the load balancer or of the front of another store, and `client CPU` that of
 /// this program, which makes the keys while it publishes them. `write amp.` is the bytes that one
@@ -55,23 +55,28 @@ const REMOTE: &str = "Your own nodes";
     after_help = "\
 Examples:
   oncekey-bench
+  oncekey-bench --profile library
   oncekey-bench --data-mb 8000 --workloads steady-state --duration-ms 60000
   oncekey-bench --rivals postgres,redis --chart performance.svg   (built with --features rivals)
   oncekey-bench --variant 'old ONCEKEY_BIN=./old' --variant 'sled ONCEKEY_STORAGE_ENGINE=sled'
   oncekey-bench --import 1000
   oncekey-bench --grow 6 --cpu-quota 20 --workloads steady-state
+  oncekey-bench --grow 6,12,24 --rate 10 --data-mb 50
   oncekey-bench --split 2 --continents
   oncekey-bench --endpoints https://10.0.0.1:8080,https://10.0.0.2:8080 --ca ca.pem \\
-    --token-key issuer/issuer.jwk"
+    --backend-key backend.key"
 )]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
-    /// Megabytes of keys that are published first; a device has 75 kB. Local nodes get a quarter of
-    /// this as their cache, but no more than by default.
+    /// Whose requests the clients send.
+    #[arg(long, value_name = "NAME", default_value = "backend")]
+    pub(crate) profile: Profile,
+    /// Megabytes of keys that are published first; a device of a backend has 168 kB, and one of the
+    /// library 75 kB. Local nodes get a quarter of this as their cache, but no more than by default.
     #[arg(long, value_name = "MB", default_value = "256", value_parser = value_parser!(u64).range(1..=10_000_000))]
     pub(crate) data_mb: u64,
-    /// What to measure then. Default: all, but none with --idle, --import, --grow or --split.
+    /// What to measure then. Default: all of the profile, but none with --idle, --import, --grow or --split.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     workloads: Vec<Workload>,
     /// Number of clients. Each makes one first contact at a time.
@@ -120,11 +125,13 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "endpoints", value_parser = value_parser!(u32).range(1..),
           help_heading = LOCAL)]
     pub(crate) import: Option<u32>,
-    /// Start each cluster a second time, grow that one to N nodes under load, and then measure both
-    /// in turns, with the same number of clients for each node.
-    #[arg(long, value_name = "N", conflicts_with = "endpoints", value_parser = value_parser!(u16).range(4..=9),
-          help_heading = LOCAL)]
-    pub(crate) grow: Option<u16>,
+    /// Start each cluster a second time, and grow that one under load through these numbers of
+    /// nodes. At each size, count the requests between nodes, log entries and syncs of a first
+    /// contact, with a third of --rate for each node. Then measure both clusters in turns, with the
+    /// same number of clients for each node.
+    #[arg(long, value_name = "N,…", value_delimiter = ',', conflicts_with = "endpoints",
+          value_parser = value_parser!(u16).range(4..=NODES_MAX as i64), help_heading = LOCAL)]
+    grow: Vec<u16>,
     /// Split into N shards instead of as many as fit the nodes; also without --grow.
     #[arg(long, value_name = "N", conflicts_with = "endpoints", value_parser = value_parser!(u16).range(2..),
           help_heading = LOCAL)]
@@ -140,11 +147,15 @@ pub(crate) struct Arguments {
     pub(crate) cpu_quota: Option<u16>,
 
     /// Measure the nodes with these URLs for clients. The devices remain there, with names that
-    /// begin with bench-. Nodes on other machines must list the address of this one in
-    /// http.exempt_addresses.
+    /// begin with bench-. For --profile library, nodes on other machines must list the address of
+    /// this one in http.exempt_addresses.
     #[arg(long, value_name = "URL,…", value_delimiter = ',', help_heading = REMOTE)]
     pub(crate) endpoints: Vec<String>,
-    /// Private key that signs tokens for the nodes, as created by `oncekey token key`.
+    /// File with a backend key of the nodes, as printed by `oncekey token backend`.
+    #[arg(long, value_name = "FILE", requires = "endpoints", value_hint = ValueHint::FilePath, help_heading = REMOTE)]
+    pub(crate) backend_key: Option<PathBuf>,
+    /// For --profile library: the private key that signs tokens for the nodes, as created by
+    /// `oncekey token key`.
     #[arg(long, value_name = "FILE", requires = "endpoints", value_hint = ValueHint::FilePath, help_heading = REMOTE)]
     pub(crate) token_key: Option<PathBuf>,
     /// The claim iss of these tokens: auth.issuer of the nodes.
@@ -167,10 +178,21 @@ pub(crate) enum Command {
 }
 
 impl Arguments {
+    /// Refuses what does not fit together, beyond what clap can see.
+    pub(crate) fn check(&self) -> Result<()> {
+        let is_backend = self.profile == Profile::Backend;
+        let has_workloads = self.workloads.iter().all(|one| self.profile.workloads().contains(one));
+        ensure!(has_workloads, "new-connections and polls need --profile library");
+        ensure!(!is_backend || self.token_key.is_none(), "--token-key needs --profile library");
+        ensure!(is_backend || self.backend_key.is_none(), "--backend-key needs --profile backend");
+        ensure!(self.grow.is_sorted_by(|a, b| a < b), "the numbers of --grow must rise");
+        Ok(())
+    }
+
     pub(crate) fn workloads(&self) -> &[Workload] {
         let has_experiment = self.idle || self.import.is_some() || self.grows();
         if self.workloads.is_empty() && !has_experiment {
-            return Workload::value_variants();
+            return self.profile.workloads();
         }
         &self.workloads
     }
@@ -185,7 +207,12 @@ impl Arguments {
     }
 
     pub(crate) fn grows(&self) -> bool {
-        self.grow.is_some() || self.split.is_some()
+        !self.grow.is_empty() || self.split.is_some()
+    }
+
+    /// The numbers of nodes through which a cluster grows. With only --split, it keeps its nodes.
+    pub(crate) fn sizes(&self) -> &[u16] {
+        if self.grow.is_empty() { &[NODES] } else { &self.grow }
     }
 
     pub(crate) fn duration(&self) -> Duration {

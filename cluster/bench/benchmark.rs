@@ -1,16 +1,20 @@
 //! Starts the servers, and measures what the command line asks for.
 
-use std::{iter, path::Path, sync::Arc, thread};
+use std::{fs, iter, path::Path, sync::Arc, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
-use oncekey_admin::issuer::{Claims, Issuer, KEY_FILE};
+use oncekey_admin::{
+    backend_key,
+    issuer::{Claims, Issuer, KEY_FILE},
+};
 use oncekey_cli::{input::tls, output};
 use oncekey_local::{Builder, Certs, Cluster, Regions, binary, continents};
 use oncekey_types::{NodeId, plural};
 
 use crate::{
     args::{Arguments, NODES, ONCEKEY, Variant},
+    counts,
     deployment::{Deployment, Servers},
     figures::Figures,
     growth, idle, import,
@@ -34,6 +38,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         version: env!("CARGO_PKG_VERSION"),
         cpus: thread::available_parallelism().map_or(1, usize::from),
         debug_build: cfg!(debug_assertions),
+        profile: arguments.profile,
         rate: arguments.rate,
         cpu_quota: arguments.cpu_quota,
         ..Report::default()
@@ -48,7 +53,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         vec![remote(arguments)?]
     };
 
-    let device_bytes = Profile::PostQuantum.device_bytes();
+    let device_bytes = arguments.profile.device_bytes();
     let devices = (arguments.data_mb * 1_000_000).div_ceil(device_bytes);
     for deployment in &mut deployments {
         let name = deployment.name.clone();
@@ -57,7 +62,11 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         report.publications.push(publication);
 
         if name.ends_with(GROWN) {
-            report.growth.push(growth::grow(deployment, arguments).await?);
+            report.counts.push(counts::measure(deployment, arguments).await?);
+            for &nodes in arguments.sizes() {
+                report.growth.push(growth::grow(deployment, nodes, arguments).await?);
+                report.counts.push(counts::measure(deployment, arguments).await?);
+            }
         }
     }
 
@@ -136,7 +145,8 @@ async fn compare(deployments: &mut [Deployment], plan: Plan, runs: u16) -> Resul
         for (deployment, figures) in deployments.iter_mut().zip(&mut figures) {
             // A cluster that has grown keeps its number of clients for each node.
             let nodes = u16::try_from(deployment.nodes().len())?.max(NODES);
-            let plan = Plan { clients: plan.clients * nodes / NODES, ..plan };
+            let clients = u32::from(plan.clients) * u32::from(nodes) / u32::from(NODES);
+            let plan = Plan { clients: clients.try_into()?, ..plan };
 
             let run = deployment.measure(plan).await.with_context(|| deployment.name.clone())?;
             output::line(format_args!(
@@ -194,8 +204,8 @@ fn cache_bytes(arguments: &Arguments) -> u64 {
     (arguments.data_mb * 1_000_000 / 4).clamp(CACHE_BYTES_MIN, CACHE_BYTES_DEFAULT)
 }
 
-/// Configures nodes with TLS and tokens. Apart from their cache, they keep the default settings and
-/// threads.
+/// Configures nodes with TLS and authentication. Apart from their cache, they keep the default
+/// settings and threads.
 fn nodes(arguments: &Arguments, variant: &Variant) -> Result<Builder> {
     let mut builder = Cluster::builder().nodes(NODES).tls().authenticated();
     builder = builder.set("storage.cache_bytes", i64::try_from(cache_bytes(arguments))?);
@@ -207,7 +217,7 @@ fn nodes(arguments: &Arguments, variant: &Variant) -> Result<Builder> {
         if variable == binary::VARIABLE {
             builder = builder.program(value);
         }
-        for node in 1..=arguments.grow.unwrap_or(NODES) {
+        for node in 1..=arguments.sizes().last().copied().unwrap_or(NODES) {
             builder = builder.variable(NodeId(node.into()), variable, value);
         }
     }
@@ -221,7 +231,8 @@ fn local(
     load_balancer: Option<LoadBalancer>,
 ) -> Result<Deployment> {
     let ca = cluster.certs().map(Certs::ca);
-    let credentials = credentials(arguments, ca.as_deref(), Some(&cluster.dir().join(KEY_FILE)))?;
+    let key = if arguments.profile == Profile::Backend { backend_key::FILE } else { KEY_FILE };
+    let credentials = credentials(arguments, ca.as_deref(), Some(&cluster.dir().join(key)))?;
     let endpoints = match &load_balancer {
         Some(load_balancer) => vec![load_balancer.endpoint()],
         None => cluster.endpoints(),
@@ -229,34 +240,43 @@ fn local(
 
     let cluster = Box::new(cluster);
     let servers = Servers::Local { cluster, load_balancer, cpu_quota: arguments.cpu_quota };
-    Ok(Deployment::new(name, Target::new(&endpoints, credentials)?, servers))
+    Ok(Deployment::new(name, arguments.profile, Target::new(&endpoints, credentials)?, servers))
 }
 
 fn remote(arguments: &Arguments) -> Result<Deployment> {
-    let credentials =
-        credentials(arguments, arguments.ca.file.as_deref(), arguments.token_key.as_deref())?;
+    let key = arguments.backend_key.as_deref().or(arguments.token_key.as_deref());
+    let credentials = credentials(arguments, arguments.ca.file.as_deref(), key)?;
     let target = Target::new(&arguments.endpoints, credentials)?;
-    Ok(Deployment::new(ONCEKEY.to_owned(), target, Servers::Remote))
+    Ok(Deployment::new(ONCEKEY.to_owned(), arguments.profile, target, Servers::Remote))
 }
 
-/// Starts a store whose front has the certificate of the nodes, and trusts their issuer.
+/// Starts a store whose front has the certificate of the nodes, and accepts their credentials.
 async fn start_rival(rival: Rival, oncekey: &mut Deployment) -> Result<Deployment> {
     let running = Running::start(rival, oncekey.cluster()?).await?;
     let target = Target::new(&[running.endpoint()], Arc::clone(&oncekey.target.credentials))?;
-    Ok(Deployment::new(rival.name(), target, Servers::Rival(running)))
+    Ok(Deployment::new(rival.name(), oncekey.population.profile, target, Servers::Rival(running)))
 }
 
+/// The file `key` has a backend key, or for the library the key that signs tokens.
 fn credentials(
     arguments: &Arguments,
     ca: Option<&Path>,
-    token_key: Option<&Path>,
+    key: Option<&Path>,
 ) -> Result<Arc<Credentials>> {
+    if arguments.profile == Profile::Backend {
+        let read = |file: &Path| {
+            fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+        };
+        let key = key.map(read).transpose()?;
+        return Ok(Arc::new(Credentials::of_backend(tls(ca)?, key.as_deref().map(str::trim))));
+    }
+
     let claims = Claims {
         issuer: arguments.token_issuer.clone(),
         audience: arguments.token_audience.clone(),
         lifetime: TOKEN_LIFETIME,
         ..Claims::new("")
     };
-    let issuer = token_key.map(Issuer::open).transpose()?;
+    let issuer = key.map(Issuer::open).transpose()?;
     Ok(Arc::new(Credentials::new(tls(ca)?, issuer.map(|issuer| (issuer, claims)))))
 }

@@ -19,8 +19,8 @@ const TOP: f64 = 70.0;
 const PANEL_HEAD: f64 = 56.0;
 const ROW: f64 = 20.0;
 /// The room for the name of a server, and the length of the longest bar.
-const NAME_WIDTH: f64 = 72.0;
-const BAR_WIDTH: f64 = 145.0;
+const NAME_WIDTH: f64 = 76.0;
+const BAR_WIDTH: f64 = 141.0;
 const RIVAL_BAR: &str = "#afb8c1";
 
 struct Panel<'a> {
@@ -72,6 +72,9 @@ fn panels(report: &Report) -> Vec<Panel<'_>> {
         }),
         panel("p99 of a fetch", &at_rate, &|server| {
             Some(median(server, Workload::FixedRate)?.fetch.p99_ms)
+        }),
+        panel("p99 of a refill", &at_rate, &|server| {
+            Some(median(server, Workload::FixedRate)?.upload?.p99_ms)
         }),
         panel("With new connections and tokens", "per second; more is better", &|server| {
             Some(median(server, Workload::NewConnections)?.per_second)

@@ -1,5 +1,5 @@
-//! A client that sends the requests of a `Messenger` with the default configuration. `library_test`
-//! keeps the two equal.
+//! A client that sends the requests of a backend, or those of a `Messenger` with the default
+//! configuration. `library_test` keeps the latter equal to the library's.
 //!
 //! Like the library, it prefers one endpoint whichever node leads. It retries a request at the next
 //! endpoint for up to [`REQUEST_TIMEOUT`]. A refusal ends the benchmark.
@@ -25,11 +25,11 @@ use tokio::{
 
 use crate::{
     connection::{Connection, Response},
+    device::{Device, LibraryDevice},
     mutex::lock,
     population::{Member, Population},
     request::Request,
     target::Target,
-    workload::Profile,
 };
 
 /// Longer than a node's own timeouts.
@@ -93,11 +93,14 @@ impl Client {
         (0..count).map(client).collect()
     }
 
-    /// Opens the three connections of a first contact, if all clients call this at once.
+    /// Opens the connections of a first contact, if all clients call this at once. A backend has
+    /// one, and the library three.
     pub(crate) async fn connect(&self) -> Result<()> {
         let member = self.population.random_member();
-        let look_up = || self.call(member.device.lookup().with_header(&member.token));
-        try_join!(look_up(), look_up(), self.look_up_sender()).map(drop)
+        let Device::Library(device) = &member.device else { return self.receive(&member).await };
+
+        let look_up = || self.call(device.lookup().with_header(&member.token));
+        try_join!(look_up(), look_up(), self.receive(&member)).map(drop)
     }
 
     /// Becomes a device of `user` that has just woken up: drops its connections, and returns a new
@@ -111,19 +114,29 @@ impl Client {
     pub(crate) async fn publish(&self, number: u32) -> Result<()> {
         let member = self.population.new_member(number, &self.target.credentials)?;
         self.register(&member).await.context(
-            "cannot register a device. Nodes that require tokens need --token-key; nodes beyond \
-             this machine need this address in http.exempt_addresses",
+            "cannot register a device. Nodes that are not open need --backend-key or --token-key, \
+             and the library's devices need this address in http.exempt_addresses",
         )?;
 
-        for request in member.device.after_registration(self.population.epoch())? {
+        let requests = match &member.device {
+            Device::Libsignal(device) => vec![device.upload(0)?],
+            Device::Library(device) => device.after_registration(self.population.epoch())?.into(),
+        };
+        for request in requests {
             self.call(request.with_header(&member.token)).await?;
         }
         self.population.add(member);
         Ok(())
     }
 
-    async fn register(&self, member: &Member) -> Result<()> {
-        let Member { device, token, .. } = member;
+    async fn register(&self, Member { device, token, .. }: &Member) -> Result<()> {
+        match device {
+            Device::Libsignal(device) => self.call(device.registration()?.with_header(token)).await,
+            Device::Library(device) => self.register_library(device, token).await,
+        }
+    }
+
+    async fn register_library(&self, device: &LibraryDevice, token: &str) -> Result<()> {
         let call = |request: Request| self.call(request.with_header(token));
 
         // A new device first finds out that its user has no other.
@@ -140,36 +153,44 @@ impl Client {
         call(device.registration(self.population.epoch())?).await
     }
 
-    /// Looks `recipient` up, fetches one key of each pool meanwhile, and records the keys for the
-    /// audit.
+    /// Fetches one key of each pool of `recipient`, and records the keys for the audit. The library
+    /// looks the recipient up meanwhile.
     pub(crate) async fn fetch(&self, recipient: &Member, token: &str) -> Result<()> {
-        let lookup = recipient.device.lookup().with_header(token);
-        let fetch = recipient.device.fetch().with_header(token);
+        let profile = self.population.profile;
+        let look_up = async {
+            let Device::Library(device) = &recipient.device else { return Ok(()) };
+            self.call(device.lookup().with_header(token)).await
+        };
+        let fetch = recipient.device.fetch(profile).with_header(token);
         let had_quorum = |Fetched { bundles: [bundle] }: &Fetched| {
             bundle.one_time_prekeys.iter().all(|key| key.status != OneTimePreKeyStatus::Unavailable)
         };
         let fetching = self.send(&fetch, had_quorum);
-        let (fetched, ()) = try_join!(fetching, self.call(lookup))?;
+        let (fetched, ()) = try_join!(fetching, look_up)?;
 
         let Fetched { bundles: [bundle] } = fetched;
         let issued = |key: BundledPreKey| Some(key.prekey?.id);
         let ids = Vec::from_iter(bundle.one_time_prekeys.into_iter().map(issued));
-        let kinds = Profile::PostQuantum.pools().len();
+        let kinds = profile.pools().len();
         ensure!(ids.len() == kinds, "a bundle lacks a kind of one-time prekeys");
         self.population.receive(recipient, &ids);
         Ok(())
     }
 
-    /// Makes the request of the recipient of a first message. A random user stands for its sender.
-    pub(crate) async fn look_up_sender(&self) -> Result<()> {
-        let sender = self.population.random_member();
-        self.call(sender.device.anonymous_lookup()).await
+    /// Makes the request of the `recipient` of a first message. Signal's apps count their keys. The
+    /// library looks the sender up, for whom a random user stands.
+    pub(crate) async fn receive(&self, recipient: &Member) -> Result<()> {
+        let request = match &self.population.random_member().device {
+            Device::Libsignal(_) => recipient.device.count().with_header(&recipient.token),
+            Device::Library(sender) => sender.anonymous_lookup(),
+        };
+        self.call(request).await
     }
 
     /// Makes the hourly sync of a random idle device.
     pub(crate) async fn poll(&mut self) -> Result<()> {
         let member = self.population.random_member();
-        let token = self.wake_up_as(member.device.user.as_str());
+        let token = self.wake_up_as(member.device.user().as_str());
         self.call(member.device.count().with_header(&token)).await
     }
 

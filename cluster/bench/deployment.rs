@@ -79,12 +79,12 @@ pub(crate) struct Publication {
 }
 
 impl Deployment {
-    pub(crate) fn new(name: String, target: Target, servers: Servers) -> Self {
+    pub(crate) fn new(name: String, profile: Profile, target: Target, servers: Servers) -> Self {
         Self {
             name,
             target: Arc::new(target),
             servers,
-            population: Arc::new(Population::new()),
+            population: Arc::new(Population::new(profile)),
             fastest: BTreeMap::new(),
         }
     }
@@ -108,7 +108,7 @@ impl Deployment {
         if let Servers::Rival(rival) = &self.servers {
             rival.checkpoint().await?;
         }
-        let cost = self.cost_since(before, devices, Profile::PostQuantum.device_bytes()).await;
+        let cost = self.cost_since(before, devices, self.population.profile.device_bytes()).await;
 
         let mut publication = Publication {
             server: self.name.clone(),
@@ -206,7 +206,7 @@ impl Deployment {
                 continue;
             }
 
-            let key_bytes = if takes_keys { Profile::PostQuantum.refill_bytes() } else { 0 };
+            let key_bytes = if takes_keys { self.population.profile.refill_bytes() } else { 0 };
             let cost = self.cost_since(before, contacts, key_bytes).await;
             let commands_per_entry =
                 self.metrics().await?.since(&metrics_before).commands_per_entry();
@@ -228,7 +228,7 @@ impl Deployment {
         self.nodes().into_iter().map(|node| CpuQuota::apply(node, percent)).collect()
     }
 
-    async fn metrics(&self) -> Result<Metrics> {
+    pub(crate) async fn metrics(&self) -> Result<Metrics> {
         match &self.servers {
             Servers::Local { cluster, .. } => Metrics::read(cluster).await,
             Servers::Remote | Servers::Rival(_) => Ok(Metrics::default()),

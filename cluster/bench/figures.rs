@@ -23,6 +23,8 @@ pub(crate) struct Figures {
     /// First contacts, or polls.
     pub(crate) per_second: f64,
     pub(crate) fetch: Latency,
+    /// Of the count or the lookup that follows a fetch.
+    pub(crate) read: Option<Latency>,
     pub(crate) upload: Option<Latency>,
     /// Of one first contact; known only for servers on this machine.
     pub(crate) cost: Option<Cost>,
@@ -65,10 +67,12 @@ impl Figures {
     pub(crate) fn of(clients: &[Samples], plan: Plan) -> Result<Self> {
         let fetches = clients.iter().flat_map(|samples| &samples.fetches);
         let measured = fetches.filter(|sample| (plan.warm_up..plan.length()).contains(&sample.at));
+        let reads = clients.iter().flat_map(|samples| &samples.reads);
         let uploads = clients.iter().flat_map(|samples| &samples.uploads);
         Ok(Self {
             per_second: to_f64(measured.count() as u64) / plan.duration.as_secs_f64(),
             fetch: Latency::of_fetches(clients, plan.warm_up)?,
+            read: Latency::of(reads, plan.warm_up),
             upload: Latency::of(uploads, plan.warm_up),
             ..Self::default()
         })
@@ -76,6 +80,7 @@ impl Figures {
 
     pub(crate) fn median(runs: &[Self]) -> Self {
         let fetches = Vec::from_iter(runs.iter().map(|run| run.fetch));
+        let reads = Vec::from_iter(runs.iter().filter_map(|run| run.read));
         let uploads = Vec::from_iter(runs.iter().filter_map(|run| run.upload));
 
         let costs = || runs.iter().filter_map(|run| run.cost);
@@ -91,6 +96,7 @@ impl Figures {
         Self {
             per_second: median(runs.iter().map(|run| run.per_second)).unwrap_or_default(),
             fetch: Latency::median(&fetches).unwrap_or_default(),
+            read: Latency::median(&reads),
             upload: Latency::median(&uploads),
             cost: cost(),
             client_cpu_us: median(runs.iter().filter_map(|run| run.client_cpu_us)),
@@ -119,7 +125,8 @@ mod tests {
         let fetches =
             [(1, 9), (2, 1), (3, 1), (8, 5)].map(|(at, took)| Sample { at: s(at), took: s(took) });
         let figures =
-            Figures::of(&[Samples { fetches: fetches.into(), uploads: Vec::new() }], plan).unwrap();
+            Figures::of(&[Samples { fetches: fetches.into(), ..Samples::default() }], plan)
+                .unwrap();
         assert_eq!(figures.per_second, 0.5);
         assert_eq!(figures.fetch, Latency { p50_ms: 1e3, p99_ms: 5e3, max_ms: 5e3 });
     }

@@ -17,7 +17,7 @@ use oncekey_types::{NodeId, plural};
 use serde::Serialize;
 
 use crate::{
-    args::{Arguments, NODES},
+    args::Arguments,
     deployment::{Deployment, state_bytes},
     figures::Latency,
     load::Load,
@@ -44,10 +44,14 @@ pub(crate) struct Growth {
     pub(crate) ran_out_of_keys: bool,
 }
 
-/// Adds the nodes and splits the shards that the command line asks for. Meanwhile, first contacts
-/// arrive at the fixed rate: the nodes share one machine, so a closed loop would measure that
-/// machine instead of the split.
-pub(crate) async fn grow(oncekey: &mut Deployment, arguments: &Arguments) -> Result<Growth> {
+/// Adds nodes until there are so many, and splits the shards as the command line asks. Meanwhile,
+/// first contacts arrive at the fixed rate: the nodes share one machine, so a closed loop would
+/// measure that machine instead of the split.
+pub(crate) async fn grow(
+    oncekey: &mut Deployment,
+    nodes: u16,
+    arguments: &Arguments,
+) -> Result<Growth> {
     let largest_state_mb_before = largest_state_mb(oncekey.cluster()?)?;
     let plan = arguments.plan(Workload::FixedRate);
     oncekey.prepare(plan).await?;
@@ -57,14 +61,15 @@ pub(crate) async fn grow(oncekey: &mut Deployment, arguments: &Arguments) -> Res
 
     let cluster = oncekey.cluster()?;
     let first = *cluster.nodes().first().context("there are no nodes")?;
-    for _ in NODES..arguments.grow.unwrap_or_default() {
+    let shards_before = cluster.status(first).await?.placement.len();
+    for _ in cluster.nodes().len()..nodes.into() {
         let node = cluster.launch_joining()?;
         cluster.let_in(node, first).await?;
     }
     cluster.wait_ready().await?;
 
     cluster.split(arguments.split).await?;
-    let splits_s = time_splits(cluster, first).await?;
+    let splits_s = time_splits(cluster, first, shards_before).await?;
     wait_until_balanced(cluster, first).await?;
 
     let fetch = Latency::of_fetches(&load.stop().await?, Duration::ZERO)?;
@@ -89,9 +94,9 @@ fn largest_state_mb(cluster: &Cluster) -> Result<u64> {
     Ok(state_bytes(cluster)?.into_iter().max().unwrap_or_default() / 1_000_000)
 }
 
-/// Waits until `node` says that all splits have finished, and returns how many seconds each took.
-async fn time_splits(cluster: &Cluster, node: NodeId) -> Result<Vec<f64>> {
-    let mut shards = 1;
+/// Waits until `node` says that all splits have finished, and returns how many seconds each took
+/// since there were so many `shards`.
+async fn time_splits(cluster: &Cluster, node: NodeId, mut shards: usize) -> Result<Vec<f64>> {
     let mut times = Vec::new();
     let mut last = Instant::now();
 

@@ -18,7 +18,7 @@ use tokio::process::Command;
 
 use crate::{
     deployment::Deployment,
-    device,
+    device::LibsignalDevice,
     figures::Latency,
     load::{Load, Plan},
 };
@@ -71,7 +71,7 @@ fn export(devices: u32) -> Result<NamedTempFile> {
     let mut lines = BufWriter::new(NamedTempFile::new()?);
     for number in 0..devices {
         let user = UserId::new(format!("imported-{number}"))?;
-        serde_json::to_writer(&mut lines, &device::libsignal(user))?;
+        serde_json::to_writer(&mut lines, &LibsignalDevice::new(user).export())?;
         writeln!(lines)?;
         progress.advance(1);
     }

@@ -22,7 +22,7 @@ use crate::{
     metrics::Metrics,
     population::Population,
     target::{Credentials, Target},
-    workload::{REFILL_KEYS, Workload},
+    workload::{Profile, Workload},
 };
 
 /// The requests by endpoint and result, those of them with an access key, and the uploaded keys.
@@ -44,7 +44,7 @@ async fn the_benchmark_sends_the_requests_of_a_messenger() -> Result<()> {
     let cluster = Cluster::builder().nodes(1).start().await?;
     let credentials = Arc::new(Credentials::new(Tls::system(), None));
     let target = Arc::new(Target::new(&cluster.endpoints(), credentials)?);
-    let population = Arc::new(Population::new());
+    let population = Arc::new(Population::new(Profile::Library));
 
     let mailboxes = Mailboxes::default();
     let register = async |user: String, config| {
@@ -65,15 +65,16 @@ async fn the_benchmark_sends_the_requests_of_a_messenger() -> Result<()> {
     assert_eq!(counts_since(&cluster, &before).await?, ours);
 
     // The benchmark makes as many first contacts as cause one refill.
+    let contacts = Profile::Library.refills().contacts;
     let plan = Plan {
         workload: Workload::FixedRate,
         clients: 1,
         rate: Some(1000),
         warm_up: Duration::ZERO,
-        duration: Duration::from_millis(REFILL_KEYS.into()),
+        duration: Duration::from_millis(contacts.into()),
     };
     let before = Metrics::read(&cluster).await?;
-    population.prepare(REFILL_KEYS.into())?;
+    population.prepare(contacts.into())?;
     Load::start(Client::many(&target, &population, 1), &population, plan).finish().await?;
     let ours = counts_since(&cluster, &before).await?;
     for name in COUNTERS {
@@ -83,7 +84,7 @@ async fn the_benchmark_sends_the_requests_of_a_messenger() -> Result<()> {
     // So do messengers. The senders have small pools only to save time.
     let pool = PoolPlan { watermark: 0, batch: 1, target: 1, ..Config::default().pool };
     let small = || Config { pool, one_time_kem_prekeys: 1, ..Config::default() };
-    let senders = (0..REFILL_KEYS).map(|number| register(format!("alice{number}"), small()));
+    let senders = (0..contacts).map(|number| register(format!("alice{number}"), small()));
     let senders = try_join_all(senders).await?;
 
     let before = Metrics::read(&cluster).await?;

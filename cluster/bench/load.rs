@@ -24,7 +24,7 @@ use crate::{
     client::Client,
     mutex::lock,
     population::{Contact, Population},
-    workload::Workload,
+    workload::{Profile, Workload},
 };
 
 /// How long after the end of a load its overdue first contacts are still begun. Servers that cannot
@@ -62,8 +62,10 @@ pub(crate) struct Sample {
 
 #[derive(Default)]
 pub(crate) struct Samples {
-    /// Each is a fetch together with its concurrent lookup, or else a poll.
+    /// Each is a fetch together with any concurrent lookup, or else a poll.
     pub(crate) fetches: Vec<Sample>,
+    /// The count or the lookup of each recipient.
+    pub(crate) reads: Vec<Sample>,
     pub(crate) uploads: Vec<Sample>,
 }
 
@@ -89,8 +91,12 @@ impl Load {
         let schedule = Arc::new(Schedule::new(plan, Instant::now()));
         let mut tasks = JoinSet::new();
         for client in clients {
-            let worker =
-                Worker { client, schedule: Arc::clone(&schedule), samples: Samples::default() };
+            let worker = Worker {
+                client,
+                profile: population.profile,
+                schedule: Arc::clone(&schedule),
+                samples: Samples::default(),
+            };
             tasks.spawn(worker.run(Arc::clone(population)));
         }
         Self { schedule, population: Arc::clone(population), clients: tasks }
@@ -162,6 +168,7 @@ impl Schedule {
 /// The task of one client.
 struct Worker {
     client: Client,
+    profile: Profile,
     schedule: Arc<Schedule>,
     samples: Samples,
 }
@@ -179,7 +186,10 @@ impl Worker {
             self.send(&contact).await?;
             self.samples.fetches.push(self.schedule.sample(due));
 
-            self.client.look_up_sender().await?;
+            let began = self.schedule.started.elapsed();
+            self.client.receive(&contact.member).await?;
+            self.samples.reads.push(self.schedule.sample(began));
+
             self.refill_if_due(contact).await?;
         }
         Ok(self.samples)
@@ -187,8 +197,10 @@ impl Worker {
 
     async fn send(&mut self, contact: &Contact) -> Result<()> {
         let Contact { member, number, earlier_refills, .. } = contact;
-        // With few devices, the fetches could otherwise outrun the refills and empty a pool.
-        member.refills.subscribe().wait_for(|done| done + 1 >= *earlier_refills).await?;
+        // With few devices, the fetches could otherwise outrun the refills and empty a pool. That
+        // of the library has enough keys for one refill to be late.
+        let may_be_late = u32::from(self.profile == Profile::Library);
+        member.refills.subscribe().wait_for(|done| done + may_be_late >= *earlier_refills).await?;
 
         let token = if self.schedule.plan.workload == Workload::NewConnections {
             &self.client.wake_up_as(&format!("bench-sender-{}-{number}", member.number))
@@ -206,11 +218,14 @@ impl Worker {
         member.refills.subscribe().wait_for(|done| *done == earlier_refills).await?;
 
         let token = if self.schedule.plan.workload == Workload::NewConnections {
-            &self.client.wake_up_as(member.device.user.as_str())
+            &self.client.wake_up_as(member.device.user().as_str())
         } else {
             &member.token
         };
-        self.client.call(member.device.count().with_header(token)).await?;
+        // A backend has just counted the keys.
+        if self.profile == Profile::Library {
+            self.client.call(member.device.count().with_header(token)).await?;
+        }
 
         let began = self.schedule.started.elapsed();
         self.client.call(refill.with_header(token)).await?;

@@ -15,6 +15,7 @@ mod benchmark;
 mod chart;
 mod client;
 mod connection;
+mod counts;
 mod deployment;
 mod designs;
 mod device;
@@ -76,6 +77,8 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
+    arguments.check()?;
+
     // A wrong path must not show only after hours. An earlier result stays until there is a new
     // one.
     for path in arguments.json.iter().chain(&arguments.chart).chain(&arguments.resources) {

@@ -36,6 +36,11 @@ impl Metrics {
         self
     }
 
+    /// The sum of the series whose names begin with `name`.
+    pub(crate) fn sum(&self, name: &str) -> f64 {
+        self.0.iter().filter(|(series, _)| series.starts_with(name)).map(|(_, value)| value).sum()
+    }
+
     pub(crate) fn commands_per_entry(&self) -> Option<f64> {
         let commands = self.0.get("oncekey_entry_commands_sum")?;
         let entries = self.0.get("oncekey_entry_commands_count")?;

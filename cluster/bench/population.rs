@@ -16,7 +16,7 @@ use crate::{
     mutex::lock,
     request::Request,
     target::Credentials,
-    workload::{CONTACTS_PER_DEVICE, Profile, REFILL_KEYS},
+    workload::{CONTACTS_PER_DEVICE, Profile, Refills},
 };
 
 /// The refills of so many first contacts take about half a gigabyte.
@@ -24,6 +24,7 @@ const PREPARED_MAX: u64 = 150_000;
 
 /// The published devices of one deployment.
 pub(crate) struct Population {
+    pub(crate) profile: Profile,
     /// Random, so that the names are new to a cluster that was measured before.
     run: u64,
     state: Mutex<State>,
@@ -46,7 +47,7 @@ struct State {
 pub(crate) struct Member {
     pub(crate) number: u32,
     pub(crate) device: Device,
-    /// The header line with the token of its user.
+    /// The header line with the token of its user, or with the key of its backend.
     pub(crate) token: String,
     /// How many refills the servers have acknowledged.
     pub(crate) refills: watch::Sender<u32>,
@@ -66,8 +67,8 @@ pub(crate) struct Contact {
 }
 
 impl Population {
-    pub(crate) fn new() -> Self {
-        Self { run: rand::random(), state: Mutex::default() }
+    pub(crate) fn new(profile: Profile) -> Self {
+        Self { profile, run: rand::random(), state: Mutex::default() }
     }
 
     /// A device that is not yet published.
@@ -76,9 +77,9 @@ impl Population {
         Ok(Member {
             number,
             token: credentials.header(user.as_str()),
-            device: Device::new(user, Profile::PostQuantum),
+            device: Device::new(user, self.profile),
             refills: watch::Sender::new(0),
-            received: Mutex::new(vec![Vec::new(); Profile::PostQuantum.pools().len()]),
+            received: Mutex::new(vec![Vec::new(); self.profile.pools().len()]),
         })
     }
 
@@ -155,11 +156,12 @@ impl Population {
         }
 
         // Each device begins at another point of its cycle, so refills come evenly from the first
-        // second on.
-        let counted = number + member.number % REFILL_KEYS;
-        let earlier_refills = counted / REFILL_KEYS;
+        // second on. Its first refill thus comes early, and may replace more keys than later ones.
+        let cycle = self.profile.refills().contacts;
+        let counted = number + member.number % cycle;
+        let earlier_refills = counted / cycle;
         let mut refill = None;
-        if (counted + 1).is_multiple_of(REFILL_KEYS) {
+        if (counted + 1).is_multiple_of(cycle) {
             refill = Some(member.device.refill(earlier_refills, state.epoch)?);
         }
         Ok(Some(Contact { member, number, earlier_refills, refill }))
@@ -168,12 +170,11 @@ impl Population {
     /// Records what a fetch has got from each pool of `member`.
     pub(crate) fn receive(&self, member: &Member, ids: &[Option<OneTimePreKeyId>]) {
         // A refill takes effect before it is acknowledged.
-        let refilled = (*member.refills.borrow() + 1) * REFILL_KEYS;
+        let refilled = (*member.refills.borrow() + 1) * self.profile.refills().keys;
         let mut pools = lock(&member.received);
         let audit = &mut lock(&self.state).audit;
 
-        for ((pool, received), id) in Profile::PostQuantum.pools().iter().zip(&mut *pools).zip(ids)
-        {
+        for ((pool, received), id) in self.profile.pools().iter().zip(&mut *pools).zip(ids) {
             let Some(id) = id else {
                 audit.withheld += 1;
                 continue;
@@ -207,13 +208,16 @@ impl Population {
         lock(&self.state).audit.retries
     }
 
-    /// Keys are handed out in order, so a key is lost if a later one has arrived. No fetch may be
-    /// running.
+    /// Keys are handed out in order, so a key is lost if a later one has arrived, unless a refill
+    /// has replaced it. No fetch may be running.
     pub(crate) fn audit(&self) -> Audit {
-        let gaps = |pool: &Vec<bool>| {
-            let before_last = pool.iter().rev().skip_while(|has_arrived| !**has_arrived);
+        let Refills { keys, replace, .. } = self.profile.refills();
+        let batch_keys = if replace { keys as usize } else { usize::MAX };
+        let gaps_of_batch = |batch: &[bool]| {
+            let before_last = batch.iter().rev().skip_while(|has_arrived| !**has_arrived);
             before_last.filter(|has_arrived| !**has_arrived).count() as u64
         };
+        let gaps = |pool: &Vec<bool>| pool.chunks(batch_keys).map(gaps_of_batch).sum::<u64>();
 
         let members = lock(&self.state).members.clone();
         let lost = |member: &Arc<Member>| lock(&member.received).iter().map(gaps).sum::<u64>();
@@ -228,8 +232,8 @@ mod tests {
 
     use super::*;
 
-    fn population(devices: u32) -> Population {
-        let population = Population::new();
+    fn population(profile: Profile, devices: u32) -> Population {
+        let population = Population::new(profile);
         let credentials = Credentials::new(oncekey_client::http::Tls::system(), None);
         for number in 0..devices {
             population.add(population.new_member(number, &credentials).unwrap());
@@ -239,7 +243,7 @@ mod tests {
 
     #[test]
     fn every_first_contact_is_drawn_once_whether_it_was_prepared_or_not() {
-        let population = population(3);
+        let population = population(Profile::Library, 3);
         population.prepare(50).unwrap();
         let contacts = iter::from_fn(|| population.next().unwrap());
         let drawn = Vec::from_iter(contacts.map(|contact| (contact.member.number, contact.number)));
@@ -250,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_tenth_of_the_first_contacts_cause_a_refill_even_if_no_device_has_had_ten() {
-        let population = population(200);
+        let population = population(Profile::Library, 200);
         let contacts = iter::from_fn(|| population.next().unwrap()).take(400);
         let refills = contacts.filter(|contact| contact.refill.is_some()).count();
         assert!((10..=80).contains(&refills), "{refills} refills instead of about 40");
@@ -259,7 +263,7 @@ mod tests {
 
     #[test]
     fn keys_that_arrive_twice_were_never_published_or_are_skipped_are_counted() {
-        let population = population(2);
+        let population = population(Profile::Library, 2);
         let member = population.next().unwrap().unwrap().member;
         for id in [Some(2), Some(6), Some(3), Some(3), Some(1), Some(900), None] {
             population.receive(&member, &[id.map(OneTimePreKeyId)]);
@@ -275,5 +279,16 @@ mod tests {
         };
         assert_eq!(population.audit(), wanted);
         assert_eq!(population.contacted().len(), 1);
+    }
+
+    #[test]
+    fn keys_that_a_backend_has_replaced_are_not_lost() {
+        let population = population(Profile::Backend, 1);
+        let member = population.next().unwrap().unwrap().member;
+        for position in [0, 1, 100, 102] {
+            population.receive(&member, &[Some(OneTimePreKeyId(FIRST_ID + position))]);
+        }
+
+        assert_eq!(population.audit().undelivered, 1);
     }
 }

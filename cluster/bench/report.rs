@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::{
     args::ONCEKEY,
     audit::Audit,
+    counts::{self, Counts},
     deployment::Publication,
     figures::{Figures, median},
     growth::Growth,
@@ -20,7 +21,7 @@ use crate::{
     rivals::Rival,
     sizing,
     usage::to_f64,
-    workload::Workload,
+    workload::{Profile, Workload},
 };
 
 /// The suffix in the name of a cluster that grows. Its twin without the suffix does not.
@@ -32,8 +33,9 @@ pub(crate) struct Report {
     pub(crate) version: &'static str,
     pub(crate) cpus: usize,
     pub(crate) debug_build: bool,
-    /// Keys and signatures of the post-quantum devices at the end, including those that were
-    /// published for a run.
+    pub(crate) profile: Profile,
+    /// Keys and signatures of the devices at the end, including those that were published for a
+    /// run.
     pub(crate) data_mb: u64,
     /// `storage.cache_bytes` of the local nodes.
     pub(crate) cache_bytes: Option<u64>,
@@ -51,6 +53,7 @@ pub(crate) struct Report {
     pub(crate) idle: BTreeMap<String, Idle>,
     pub(crate) import: Option<Import>,
     pub(crate) growth: Vec<Growth>,
+    pub(crate) counts: Vec<Counts>,
     pub(crate) audits: BTreeMap<String, Audit>,
 }
 
@@ -92,13 +95,14 @@ impl Report {
         } else {
             "A release build"
         };
+        let keys = if self.profile == Profile::Backend { "libsignal's" } else { "the library's" };
         let mut text =
-            format!("{build} on {}; {} MB of keys", plural(self.cpus, "core"), self.data_mb);
+            format!("{build} on {}; {} MB of {keys} keys", plural(self.cpus, "core"), self.data_mb);
 
         if let Some((cache_bytes, sync_ms)) = self.cache_bytes.zip(self.sync_ms) {
             let cache_mb = cache_bytes / 1_000_000;
             text += &format!(
-                ", {cache_mb} MB of cache on each node; TLS and tokens; a sync takes {sync_ms:.2} ms"
+                ", {cache_mb} MB of cache on each node; TLS; a sync takes {sync_ms:.2} ms"
             );
         }
         if let Some(percent) = self.cpu_quota {
@@ -134,7 +138,7 @@ impl Report {
                 cell(publication.peak_memory_bytes.map(|bytes| to_f64(bytes) / 1e6), 0),
             ]);
         }
-        format!("Publishing a post-quantum device\n\n{table}")
+        format!("Publishing a device\n\n{table}")
     }
 
     fn workload_table(&self, workload: Workload) -> Option<String> {
@@ -182,8 +186,11 @@ impl Report {
 
     fn sizing_table(&self) -> Option<String> {
         let cost = |workload| self.step(ONCEKEY, workload)?.median.cost;
-        let contact = cost(Workload::NewConnections)?;
-        sizing::table(self.publications.first()?, contact, cost(Workload::Polls)?)
+        let contact = match self.profile {
+            Profile::Backend => cost(Workload::FixedRate)?,
+            _ => cost(Workload::NewConnections)?,
+        };
+        sizing::table(self.profile, self.publications.first()?, contact, cost(Workload::Polls))
     }
 
     fn audit_table(&self) -> String {
@@ -203,7 +210,7 @@ impl Report {
 impl Step {
     /// The row of a table, each cell with the name of its column.
     fn cells(&self, oncekey: &Self) -> Vec<(&'static str, String)> {
-        let Figures { per_second, fetch, upload, cost, client_cpu_us, commands_per_entry } =
+        let Figures { per_second, fetch, read, upload, cost, client_cpu_us, commands_per_entry } =
             self.median;
         let oncekey_ratio = |figure| cell(ratio(&oncekey.runs, &self.runs, figure), 2);
 
@@ -223,6 +230,7 @@ impl Step {
         ]);
         if self.workload != Workload::Polls {
             cells.extend([
+                ("read p50 ms", cell(read.map(|read| read.p50_ms), 1)),
                 ("upload p50 ms", cell(upload.map(|upload| upload.p50_ms), 1)),
                 ("p99", cell(upload.map(|upload| upload.p99_ms), 1)),
                 ("commands / entry", cell(commands_per_entry, 1)),
@@ -251,10 +259,10 @@ impl fmt::Display for Report {
         for &workload in Workload::value_variants() {
             sections.push(self.workload_table(workload));
         }
-        for growth in &self.growth {
-            sections.extend([Some(growth.to_string()), self.gain_line(&growth.server)]);
-        }
+        sections.extend(self.growth.iter().map(|growth| Some(growth.to_string())));
+        sections.extend(self.publications.iter().map(|one| self.gain_line(&one.server)));
         sections.extend([
+            counts::table(&self.counts),
             self.import.as_ref().map(Import::to_string),
             self.shortage_line(),
             self.idle_table(),

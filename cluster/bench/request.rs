@@ -32,6 +32,10 @@ pub(crate) struct Signer {
 }
 
 impl Request {
+    pub(crate) fn new(method: Method, path: String, body: Vec<u8>) -> Self {
+        Self { method, path, headers: String::new(), body, signer: None }
+    }
+
     /// Adds a header line, which must have its end.
     pub(crate) fn with_header(mut self, line: &str) -> Self {
         self.headers += line;

@@ -1,4 +1,4 @@
-//! What many post-quantum devices need, computed from what a few have cost.
+//! What many devices need, computed from what a few have cost.
 
 use oncekey_cli::table::Table;
 use oncekey_client::config::Demand;
@@ -12,11 +12,16 @@ use crate::{
 const MILLIONS: [u32; 3] = [1, 10, 100];
 const HOUR_S: f64 = 60.0 * 60.0;
 
-/// None unless the nodes ran on this machine. It assumes that each device polls every hour.
-pub(crate) fn table(publication: &Publication, contact: Cost, poll: Cost) -> Option<String> {
+/// None unless the nodes ran on this machine. A device that polls does so every hour.
+pub(crate) fn table(
+    profile: Profile,
+    publication: &Publication,
+    contact: Cost,
+    poll: Option<Cost>,
+) -> Option<String> {
     let publish = publication.cost?;
     // Keys do not compress, so what the state engine lacks of them is in its memtables.
-    let key_bytes = to_f64(Profile::PostQuantum.device_bytes());
+    let key_bytes = to_f64(profile.device_bytes());
     let device_bytes = publication.disk_bytes_per_device?.max(key_bytes);
     let daily_contacts = Demand::default().arrivals_per_day;
 
@@ -36,14 +41,16 @@ pub(crate) fn table(publication: &Publication, contact: Cost, poll: Cost) -> Opt
             format!("{:.0}", devices * device_bytes * f64::from(REPLICAS) / 1e9),
             format!("{contacts_per_second:.0}"),
             format!("{:.2}", contacts_per_second * contact.cpu_us / 1e6),
-            format!("{:.2}", devices / HOUR_S * poll.cpu_us / 1e6),
+            poll.map_or("-".to_owned(), |poll| {
+                format!("{:.2}", devices / HOUR_S * poll.cpu_us / 1e6)
+            }),
             format!("{:.1}", devices * publish.cpu_us / 1e6 / HOUR_S),
         ]);
     }
 
     Some(format!(
         "Computed, not measured: all nodes together, with {:.0} kB and {daily_contacts} first contacts a day for each \
-         device, on new connections, without room for peaks, splits or compactions\n\n{table}",
+         device, without room for peaks, splits or compactions\n\n{table}",
         device_bytes / 1e3
     ))
 }
@@ -65,7 +72,7 @@ mod tests {
             peak_memory_bytes: None,
         };
 
-        let table = table(&publication, cost(1000.0), cost(360.0)).unwrap();
+        let table = table(Profile::Library, &publication, cost(1000.0), Some(cost(360.0))).unwrap();
         let last = Vec::from_iter(table.lines().last().unwrap().split_whitespace());
         assert_eq!(last, ["100", "million", "24000", "3472", "3.47", "10.00", "500.0"]);
     }

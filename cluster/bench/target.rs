@@ -37,19 +37,36 @@ pub(crate) struct Credentials {
     tls: Tls,
     /// The issuer, and the claims of all its tokens. None if the nodes are open.
     issuer: Option<(Issuer, Claims)>,
+    /// The line of each request, if a backend makes them.
+    backend_header: Option<String>,
     caller_headers: Vec<String>,
 }
 
 impl Credentials {
     pub(crate) fn new(tls: Tls, issuer: Option<(Issuer, Claims)>) -> Self {
-        let mut credentials = Self { tls, issuer, caller_headers: Vec::new() };
+        let mut credentials =
+            Self { tls, issuer, backend_header: None, caller_headers: Vec::new() };
         let callers = (0..CALLERS).map(|number| credentials.header(&format!("bench-{number}")));
         credentials.caller_headers = callers.collect();
         credentials
     }
 
-    /// The line of a request that names `user`. Each call signs a new token.
+    /// Those of a backend, which fetches on behalf of its users. Open nodes need no `key`.
+    pub(crate) fn of_backend(tls: Tls, key: Option<&str>) -> Self {
+        let line = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
+        let on_behalf_of = |number| {
+            let (user, device) = (header::ON_BEHALF_OF, header::ON_BEHALF_OF_DEVICE);
+            format!("{line}{user}: bench-{number}\r\n{device}: 1\r\n")
+        };
+        let caller_headers = (0..CALLERS).map(on_behalf_of).collect();
+        Self { tls, issuer: None, backend_header: Some(line), caller_headers }
+    }
+
+    /// The line that authorizes a request for `user`. Each call signs a new token.
     pub(crate) fn header(&self, user: &str) -> String {
+        if let Some(line) = &self.backend_header {
+            return line.clone();
+        }
         let Some((issuer, claims)) = &self.issuer else {
             return format!("{}: {user}\r\n", header::CALLER);
         };

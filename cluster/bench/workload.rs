@@ -4,11 +4,7 @@ use clap::ValueEnum;
 use oncekey_types::PreKeyKind;
 use serde::Serialize;
 
-/// The client library replaces the keys of both pools after so many first contacts, with one
-/// publish.
-pub(crate) const REFILL_KEYS: u32 = 10;
-/// First contacts with one device. By default, nodes withhold keys after 200, and the last quarter
-/// of a pool.
+/// First contacts with one device. By default, nodes withhold the keys of a rationed pool after 200.
 pub(crate) const CONTACTS_PER_DEVICE: u32 = 140;
 
 pub(crate) const X25519_KEY_BYTES: usize = 32;
@@ -27,20 +23,40 @@ pub(crate) enum Workload {
     /// show.
     FixedRate,
     /// The steady state with devices that have just woken up. Each has a token that no server has
-    /// seen, and opens its connections with full TLS handshakes.
+    /// seen, and opens its connections with full TLS handshakes. Only for --profile library.
     NewConnections,
     /// The hourly syncs of idle devices, as fast as the servers answer. Each is one signed request,
-    /// with a new token and on a new connection.
+    /// with a new token and on a new connection. Only for --profile library.
     Polls,
 }
 
-/// Which one-time prekeys a device has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Which one-time prekeys a device has, and who makes its requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Profile {
-    /// The pools of the client library, which the device refills.
-    PostQuantum,
-    /// One large pool, which is never refilled. Failovers are measured with it.
+    /// A backend for Signal's apps, with libsignal's keys: 100 X25519 and 100 ML-KEM-1024 prekeys.
+    /// A first contact is a fetch and a count. When fewer than ten keys are left, both pools are
+    /// replaced.
+    #[default]
+    Backend,
+    /// Devices with our client library: 82 X25519 and 40 ML-KEM-1024 prekeys. A first contact is a
+    /// fetch and two lookups. After ten of them, a device counts its keys and refills both pools.
+    Library,
+    /// One large pool of the client library, which is never refilled. Failovers are measured with
+    /// it.
+    #[value(skip)]
     X25519Only,
+}
+
+/// How a device refills its pools, with one publish for both.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refills {
+    /// The first contacts that cause a refill.
+    pub(crate) contacts: u32,
+    /// The new keys of each pool.
+    pub(crate) keys: u32,
+    /// Whether they replace the keys that are left.
+    pub(crate) replace: bool,
 }
 
 /// A pool as a device publishes it.
@@ -54,7 +70,11 @@ impl Profile {
     /// The pools in the order of a bundle. The first is that of X25519.
     pub(crate) fn pools(self) -> &'static [Pool] {
         match self {
-            Self::PostQuantum => &[
+            Self::Backend => &[
+                Pool { kind: PreKeyKind::X25519, keys: 100 },
+                Pool { kind: PreKeyKind::MlKem1024, keys: 100 },
+            ],
+            Self::Library => &[
                 Pool { kind: PreKeyKind::X25519, keys: 82 },
                 Pool { kind: PreKeyKind::MlKem1024, keys: 40 },
             ],
@@ -62,10 +82,25 @@ impl Profile {
         }
     }
 
+    pub(crate) fn refills(self) -> Refills {
+        match self {
+            Self::Backend => Refills { contacts: 91, keys: 100, replace: true },
+            Self::Library | Self::X25519Only => Refills { contacts: 10, keys: 10, replace: false },
+        }
+    }
+
+    /// A backend keeps its connections open, and its apps do not sync with the nodes.
+    pub(crate) fn workloads(self) -> &'static [Workload] {
+        match self {
+            Self::Backend => &[Workload::SteadyState, Workload::FixedRate],
+            Self::Library | Self::X25519Only => Workload::value_variants(),
+        }
+    }
+
     /// The body of a fetch that takes one key of each pool.
     pub(crate) fn fetch_body(self) -> &'static str {
         match self {
-            Self::PostQuantum => r#"{"kinds":["x25519","ml-kem-1024"]}"#,
+            Self::Backend | Self::Library => r#"{"kinds":["x25519","ml-kem-1024"]}"#,
             Self::X25519Only => "{}",
         }
     }
@@ -73,20 +108,26 @@ impl Profile {
     /// Bytes of the keys and signatures that a device publishes, with its signed prekey and its
     /// last-resort KEM prekey.
     pub(crate) fn device_bytes(self) -> u64 {
-        let one_time =
-            self.pools().iter().map(|pool| u64::from(pool.keys) * signed_bytes(pool.kind));
-        one_time.sum::<u64>()
-            + signed_bytes(PreKeyKind::X25519)
-            + signed_bytes(PreKeyKind::MlKem1024)
+        let pools = self.pools().iter();
+        let one_time = pools.map(|pool| u64::from(pool.keys) * self.one_time_bytes(pool.kind));
+        let reusable = X25519_KEY_BYTES + KEM_KEY_BYTES + 2 * SIGNATURE_BYTES;
+        one_time.sum::<u64>() + reusable as u64
     }
 
     /// Bytes of the keys and signatures that are uploaded for each first contact.
     pub(crate) fn refill_bytes(self) -> u64 {
-        self.pools().iter().map(|pool| signed_bytes(pool.kind)).sum()
+        let Refills { contacts, keys, .. } = self.refills();
+        let one_of_each: u64 = self.pools().iter().map(|pool| self.one_time_bytes(pool.kind)).sum();
+        one_of_each * u64::from(keys) / u64::from(contacts)
     }
-}
 
-fn signed_bytes(kind: PreKeyKind) -> u64 {
-    let key = if kind == PreKeyKind::MlKem1024 { KEM_KEY_BYTES } else { X25519_KEY_BYTES };
-    (key + SIGNATURE_BYTES) as u64
+    /// libsignal does not sign its one-time X25519 prekeys.
+    fn one_time_bytes(self, kind: PreKeyKind) -> u64 {
+        let bytes = match (self, kind) {
+            (_, PreKeyKind::MlKem1024) => KEM_KEY_BYTES + SIGNATURE_BYTES,
+            (Self::Backend, _) => X25519_KEY_BYTES,
+            _ => X25519_KEY_BYTES + SIGNATURE_BYTES,
+        };
+        bytes as u64
+    }
 }

@@ -104,6 +104,7 @@ services:
     command:
       - --endpoints=https://node-1:8080,https://node-2:8080,https://node-3:8080
       - --ca=/secrets/ca.pem
+      - --profile=library
       - --token-key=/secrets/issuer.jwk
       - --clients=16
       - --data-mb=50

@@ -1,10 +1,11 @@
 //! A transport whose calls are recorded: before each is sent, and after it has ended.
 //!
-//! Calls that neither hand out keys nor change or read a pool are not recorded.
+//! Only fetches, publishes, removals, counts and lookups of one user are recorded.
 
 use oncekey_api::{
     bundle::{Bundle as WireBundle, BundledPreKey, Fetch, Fetched, OneTimePreKeyStatus},
     keys::{KeyCounts, PoolCount, PublishKeys, Published},
+    user::User,
 };
 use oncekey_client::{
     handshake::error::CallError,
@@ -92,6 +93,9 @@ fn asked(call: &WireCall) -> Option<Call> {
         let request = call.idempotency_key.clone()?;
         return Some(Call::Fetch { user, request, devices, kinds, require_opk });
     }
+    if let (Method::Get, []) = (call.method, rest) {
+        return Some(Call::Lookup { user });
+    }
     let ["devices", device, part @ ..] = rest else { return None };
     let device = device.parse().ok()?;
     match (call.method, part) {
@@ -135,6 +139,14 @@ fn answered(call: &Call, reply: &[u8], route: &ResponseRoute) -> Option<Outcome>
             Outcome::Published { at, added, counts: counts(&pools) }
         }
         Call::Remove { .. } => Outcome::Removed { at },
+        Call::Lookup { .. } => {
+            let User { devices, as_of, .. } = from_slice(reply).ok()?;
+            let devices = devices.iter().map(|one| (one.device, (&one.identity_key).into()));
+            match as_of {
+                Some(_) => Outcome::Refused { why: "the reply may be stale".to_owned() },
+                None => Outcome::LookedUp { at, devices: devices.collect() },
+            }
+        }
         Call::Count { .. } => {
             let KeyCounts { identity_key, signed_prekey_id, last_write, pools, .. } =
                 from_slice(reply).ok()?;

@@ -79,6 +79,7 @@ impl Damage {
             | Kind::StateLost
             | Kind::StateFault
             | Kind::Replacement
+            | Kind::StaleLeader
             | Kind::ConnectionsHang => return None,
         })
     }

@@ -19,6 +19,7 @@ use crate::{
     network::{Host, LinkFault},
     plan::{self, Kind, Plan},
     splits::Splits,
+    stale_leader::StaleLeader,
     world::World,
 };
 
@@ -39,6 +40,8 @@ const LOSS_EVERY_MS: RangeInclusive<u64> = 8_000..=14_000;
 const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 /// How long it is down then: shortly, so that the others are not far ahead of its log.
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
+/// Time until a leader is kept stale, and until one is again.
+const STALE_LEADER_EVERY_MS: RangeInclusive<u64> = 2_000..=10_000;
 /// Time until the state of a node becomes wrong, and until that of one does again.
 const STATE_FAULT_EVERY_MS: RangeInclusive<u64> = 1_000..=14_000;
 /// How long a disk is too small for two copies, from a fault after which its node may need a
@@ -99,6 +102,8 @@ pub(crate) struct Faults {
     splits: Splits,
     /// When the next fault is aimed at a split.
     next_strike: Option<Duration>,
+    next_stale_leader: Duration,
+    stale_leader: Option<StaleLeader>,
 }
 
 impl Faults {
@@ -115,6 +120,8 @@ impl Faults {
             next_state_fault: within(STATE_FAULT_EVERY_MS),
             next_kill: within(0..=plan.kill_every_max_ms),
             next_fault: within(0..=plan.fault_every_max_ms),
+            next_stale_leader: within(STALE_LEADER_EVERY_MS),
+            stale_leader: None,
             next_replacement: now + plan.safety.mul_f64(rng.random_range(0.1..0.9)),
             next_growth: now + plan.safety.mul_f64(rng.random_range(0.0..0.4)),
             splits: world.splits,
@@ -132,7 +139,11 @@ impl Faults {
         self.grow(world, now);
         self.follow_split(world, now);
         self.follow_deletion(world);
-        if now >= self.next_kill && self.kill_a_leader(world) {
+        if self.plan.has(Kind::StaleLeader) {
+            self.keep_leaders_stale(world, now);
+        }
+        // A kill would end a stale leader, or delay the next one.
+        if now >= self.next_kill && self.stale_leader.is_none() && self.kill_a_leader(world) {
             self.next_kill = now + self.draw_ms(300..=self.plan.kill_every_max_ms);
         }
         if now >= self.next_fault {
@@ -187,6 +198,9 @@ impl Faults {
 
     pub(crate) fn end(&mut self, world: &mut World) {
         self.repair(world, Duration::MAX);
+        if let Some(stale) = self.stale_leader.take() {
+            stale.end(world);
+        }
         world.restart_all();
         world.event("heal", None, "everything");
     }
@@ -232,6 +246,20 @@ impl Faults {
             }
             0..=4 if self.may_kill(world) => self.kill(world, victim),
             _ => self.disturb(world, victim),
+        }
+    }
+
+    fn keep_leaders_stale(&mut self, world: &mut World, now: Duration) {
+        if let Some(over) = self.stale_leader.take_if(|stale| !stale.step(world)) {
+            over.end(world);
+            self.next_stale_leader = now + self.draw_ms(STALE_LEADER_EVERY_MS);
+        }
+
+        let is_due = self.stale_leader.is_none() && now >= self.next_stale_leader;
+        if is_due && world.lacking() == 0 && self.stopping.is_empty() {
+            let user = world.shared.read_users.lock().choose(&mut self.rng).cloned();
+            self.stale_leader =
+                user.and_then(|user| StaleLeader::begin(world, &user, &mut self.rng));
         }
     }
 

@@ -19,6 +19,7 @@ mod plan;
 mod promise;
 mod run;
 mod splits;
+mod stale_leader;
 mod sweeps;
 mod trace;
 mod witness;

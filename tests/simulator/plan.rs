@@ -100,10 +100,11 @@ pub(crate) enum Kind {
     WrongClock,
     StateFault,
     LargePacketsLost,
+    StaleLeader,
 }
 
 impl Kind {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Kill,
         Self::PowerCut,
         Self::DiskStops,
@@ -125,6 +126,7 @@ impl Kind {
         Self::WrongClock,
         Self::StateFault,
         Self::LargePacketsLost,
+        Self::StaleLeader,
     ];
 
     fn bit(self) -> u32 {
@@ -150,6 +152,7 @@ impl Plan {
             // their worlds.
             Kind::StateFault => self::rng(seed, "state faults").random_ratio(2, 3),
             Kind::LargePacketsLost => self::rng(seed, "large packets").random_ratio(2, 3),
+            Kind::StaleLeader => self::rng(seed, "stale leaders").random_ratio(2, 3),
             _ => rng.random_ratio(2, 3),
         });
         let mut plan = Self {

@@ -284,13 +284,18 @@ impl World {
 
     /// The living member that leads `shard`, or without one the membership group, as it sees it.
     pub(crate) fn leader_of(&self, shard: Option<ShardId>) -> Option<NodeId> {
+        self.living().into_iter().find(|id| self.leads(*id, shard))
+    }
+
+    /// Whether the node `id` thinks that it leads `shard`, or without one the membership group.
+    pub(crate) fn leads(&self, id: NodeId, shard: Option<ShardId>) -> bool {
         let leader = |node: Node| match shard {
             Some(shard) => {
                 node.status().shards.iter().find(|replica| replica.shard == shard)?.leader
             }
             None => node.membership_leader(),
         };
-        self.living().into_iter().find(|id| self.node(*id).and_then(leader) == Some(*id))
+        self.node(id).and_then(leader) == Some(id)
     }
 
     /// Starts the processes that are due, and takes those down that ended by themselves. Returns

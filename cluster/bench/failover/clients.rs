@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     connection::{Connection, Response},
-    device::Device,
+    device::LibraryDevice,
     request::Request,
     target::Target,
     workload::Profile,
@@ -47,7 +47,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct Clients {
     pub(super) regions: Vec<Region>,
     pub(super) history: RefCell<History>,
-    devices: Vec<Device>,
+    devices: Vec<LibraryDevice>,
     started: Instant,
     fetches: Cell<u32>,
     is_stopped: Cell<bool>,
@@ -64,7 +64,8 @@ impl Clients {
         let regions = try_join_all(regions).await?;
 
         let devices = (0..DEVICES).map(async |number| {
-            let device = Device::new(UserId::new(format!("user-{number}"))?, Profile::X25519Only);
+            let device =
+                LibraryDevice::new(UserId::new(format!("user-{number}"))?, Profile::X25519Only);
             let headers = credentials.header(device.user.as_str());
             let request = Request { headers, ..device.registration(Epoch::default())? };
             while let Err(failure) = regions[0].send::<IgnoredAny>(&request).await {

@@ -142,7 +142,7 @@ impl Etcd {
     /// Deletes the keys that were `found`, and returns for each whether it was still there.
     async fn delete(&self, found: &[(usize, KeyValue)]) -> Result<Vec<bool>> {
         let deletions = found.iter().map(|(_, found)| RequestOp {
-            delete: Some(DeleteRangeRequest { key: found.key.clone() }),
+            delete: Some(DeleteRangeRequest { key: found.key.clone(), range_end: Vec::new() }),
             ..RequestOp::default()
         });
         let responses = self.transact(deletions.collect()).await?;
@@ -153,8 +153,8 @@ impl Etcd {
 }
 
 impl Store for Etcd {
-    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
-        let mut operations = puts(upload);
+    async fn register(&self, device: &str, record: Vec<u8>, uploads: Vec<Upload>) -> Result<()> {
+        let mut operations = Vec::from_iter(uploads.into_iter().flat_map(writes));
         operations.push(put(device.into(), record));
         self.transact(operations).await.map(drop)
     }
@@ -163,18 +163,21 @@ impl Store for Etcd {
         self.transact(vec![put(device.into(), record)]).await.map(drop)
     }
 
-    async fn read(&self, device: &str, pool: Option<&str>) -> Result<Found> {
+    async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
         let mut reads = vec![first(device.to_owned(), String::new())];
-        reads.extend(pool.map(|pool| first(format!("{pool}/"), format!("{pool}0"))));
+        reads.extend(
+            pools.into_iter().flatten().map(|pool| first(format!("{pool}/"), format!("{pool}0"))),
+        );
         let responses = self.transact(reads).await?;
 
         let mut ranges = responses.into_iter().filter_map(|response| response.range);
         let record = ranges.next().and_then(|mut range| Some(range.kvs.pop()?.value));
-        Ok(Found { record, keys: ranges.next().map_or(0, |range| range.count).try_into()? })
+        let mut count = || ranges.next().map_or(0, |range| range.count).try_into();
+        Ok(Found { record, counts: [count()?, count()?] })
     }
 
     async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
-        self.transact(uploads.into_iter().flat_map(puts).collect()).await.map(drop)
+        self.transact(uploads.into_iter().flat_map(writes).collect()).await.map(drop)
     }
 
     async fn take(&self, Fetch { device, pools, .. }: Fetch<'_>) -> Result<Taken> {
@@ -208,9 +211,14 @@ impl Store for Etcd {
     }
 }
 
-fn puts(Upload { pool, keys }: Upload) -> Vec<RequestOp> {
+fn writes(Upload { pool, keys, replace }: Upload) -> Vec<RequestOp> {
     let name = |id: u32| [pool.as_bytes(), b"/", &id.to_be_bytes()].concat();
-    keys.into_iter().map(|key| put(name(key.id), key.bytes)).collect()
+    let deletion = keys.first().filter(|_| replace).map(|first| RequestOp {
+        delete: Some(DeleteRangeRequest { key: name(0), range_end: name(first.id) }),
+        ..RequestOp::default()
+    });
+    let puts = keys.into_iter().map(|key| put(name(key.id), key.bytes));
+    deletion.into_iter().chain(puts).collect()
 }
 
 fn put(key: Vec<u8>, value: Vec<u8>) -> RequestOp {
@@ -272,6 +280,8 @@ struct RangeResponse {
 struct DeleteRangeRequest {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    range_end: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -2,8 +2,9 @@
 //! of a node, and answers like one.
 //!
 //! It does less than a node wherever that is in doubt. It keeps the keys that verify uploads in its
-//! memory, has no rate limits, does not order writes, and remembers no used keys. It counts only
-//! the X25519 pool, only when it is asked to, and lists no ids. It reaches its store without TLS.
+//! memory, has no rate limits, does not order writes, and remembers no used keys. It counts keys only
+//! when it is asked to, lists no ids, and does not store a backend's last-resort prekeys. It reaches
+//! its store without TLS.
 
 use std::{
     collections::HashMap,
@@ -18,7 +19,7 @@ use axum::{
     Json, Router,
     body::Bytes,
     extract::{Path, State},
-    http::request::Parts,
+    http::{header::AUTHORIZATION, request::Parts},
     response::{IntoResponse, Response},
     routing::{get, post, put},
     serve::Listener,
@@ -58,10 +59,20 @@ const REGISTRATION: RegistrationId = RegistrationId(1);
 struct Front<S> {
     store: S,
     tokens: Tokens,
+    /// The header `Authorization` of a backend, if the front accepts one.
+    backend: Option<String>,
+    /// The devices that sign their requests.
     devices: Mutex<HashMap<UserId, Arc<RegisteredDevice>>>,
+    /// The identity keys of the backend's devices.
+    identities: Mutex<HashMap<UserId, IdentityKey>>,
 }
 
 impl<S> Front<S> {
+    fn is_backend(&self, head: &Parts) -> bool {
+        let sent = head.headers.get(AUTHORIZATION);
+        self.backend.as_ref().zip(sent).is_some_and(|(expected, sent)| sent == expected)
+    }
+
     /// Returns the device that must have signed the request. Like a node, it also verifies the
     /// token that comes with a signature.
     async fn signer(&self, user: &UserId, head: &Parts) -> Result<Arc<RegisteredDevice>, Problem> {
@@ -86,18 +97,19 @@ struct Record {
 }
 
 impl Record {
-    fn new(registration: PublishKeys) -> Result<Self, Problem> {
-        let signed = registration.signed.ok_or_else(|| internal("the publish is not signed"))?;
-        let authentication = signed.authentication.unwrap_or_default();
-        Ok(Self {
+    fn new(registration: PublishKeys) -> Self {
+        let signed = registration.signed.map(|signed| (signed.authentication, signed.device_list));
+        let (authentication, device_list) = signed.unwrap_or_default();
+        let authentication = authentication.unwrap_or_default();
+        Self {
             device: registration.device,
             identity_key: registration.identity_key,
             signed_prekey: registration.signed_prekey,
             authentication_key: authentication.key,
             authentication_signature: authentication.signature,
-            device_list: signed.device_list.map(|list| list.signed),
+            device_list: device_list.map(|list| list.signed),
             access_key: None,
-        })
+        }
     }
 
     fn decode(found: &Found) -> Result<Self, Problem> {
@@ -106,13 +118,17 @@ impl Record {
     }
 }
 
-pub(super) fn router<S: Store>(store: S, tokens: Tokens) -> Router {
+pub(super) fn router<S: Store>(store: S, tokens: Tokens, backend_key: Option<&str>) -> Router {
+    let backend = backend_key.map(|key| format!("Bearer {key}"));
+    let front =
+        Front { store, tokens, backend, devices: Mutex::default(), identities: Mutex::default() };
+
     Router::new()
         .route(path::KEYS, post(publish::<S>).get(count::<S>))
         .route(path::ACCESS_KEY, put(put_access_key::<S>))
         .route(path::USER, get(look_up::<S>))
         .route(path::USER_BUNDLES, post(fetch::<S>))
-        .with_state(Arc::new(Front { store, tokens, devices: Mutex::default() }))
+        .with_state(Arc::new(front))
 }
 
 /// Verifies tokens with the settings of a local node.
@@ -134,6 +150,11 @@ async fn publish<S: Store>(
     head: Parts,
     body: Bytes,
 ) -> Result<Json<Published>, Rejection> {
+    if front.is_backend(&head) {
+        publish_for_backend(&front, user, device, body).await?;
+        return Ok(Json(Published::default()));
+    }
+
     let caller = front.tokens.user(&head).await?;
     if caller != user {
         return Err(Problem::new(Code::TokenInvalid, "the token is of another user").into());
@@ -147,6 +168,26 @@ async fn publish<S: Store>(
     Ok(Json(Published::default()))
 }
 
+async fn publish_for_backend<S: Store>(
+    front: &Front<S>,
+    user: UserId,
+    device: DeviceId,
+    body: Bytes,
+) -> Result<(), Problem> {
+    let stored = lock(&front.identities).get(&user).cloned();
+    let is_new = stored.is_none();
+    let checked = spawn_blocking(move || standalone::backend_publish(user, device, stored, &body));
+    let command = checked.await.map_err(internal)??;
+    if !is_new {
+        return store_keys(&front.store, &command).await;
+    }
+
+    let (user, identity_key) = (command.user.clone(), command.identity_key.clone());
+    store_device(&front.store, command).await?;
+    lock(&front.identities).insert(user, identity_key);
+    Ok(())
+}
+
 async fn register<S: Store>(
     front: &Front<S>,
     user: UserId,
@@ -157,13 +198,8 @@ async fn register<S: Store>(
     let checked = spawn_blocking(move || RegisteredDevice::register(&user, device, &head, &body));
     let (registered, command) = checked.await.map_err(internal)??;
 
-    // A registration has no one-time KEM prekeys.
     let user = command.user.clone();
-    let pool = command.pools.iter().find(|pool| pool.kind == PreKeyKind::X25519);
-    let upload = upload(&user, pool.ok_or_else(|| internal("the X25519 pool is missing"))?)?;
-    let record = postcard::to_allocvec(&Record::new(command)?).map_err(internal)?;
-
-    front.store.register(user.as_str(), record, upload).await.map_err(internal)?;
+    store_device(&front.store, command).await?;
     lock(&front.devices).insert(user, Arc::new(registered));
     Ok(())
 }
@@ -175,16 +211,22 @@ async fn add(
     body: Bytes,
 ) -> Result<(), Problem> {
     let checked = spawn_blocking(move || registered.publish(&head, &body));
-    let command = checked.await.map_err(internal)??;
+    store_keys(store, &checked.await.map_err(internal)??).await
+}
 
+async fn store_device(store: &impl Store, registration: PublishKeys) -> Result<(), Problem> {
+    let user = registration.user.clone();
+    let uploads = uploads(&registration)?;
+    let record = postcard::to_allocvec(&Record::new(registration)).map_err(internal)?;
+    store.register(user.as_str(), record, uploads).await.map_err(internal)
+}
+
+async fn store_keys(store: &impl Store, command: &PublishKeys) -> Result<(), Problem> {
     // This is a retry of the registration, whose keys the store has.
     if command.signed_prekey.is_some() {
         return Ok(());
     }
-
-    let uploads = command.pools.iter().map(|pool| upload(&command.user, pool));
-    let uploads = uploads.collect::<Result<_, _>>()?;
-    store.add(uploads).await.map_err(internal)
+    store.add(uploads(command)?).await.map_err(internal)
 }
 
 async fn put_access_key<S: Store>(
@@ -209,19 +251,24 @@ async fn count<S: Store>(
     Path((user, _)): Path<(UserId, DeviceId)>,
     head: Parts,
 ) -> Result<Json<KeyCounts>, Rejection> {
-    front.signer(&user, &head).await?.authenticate(&head, &[])?;
+    if !front.is_backend(&head) {
+        front.signer(&user, &head).await?.authenticate(&head, &[])?;
+    }
 
-    let kind = PreKeyKind::X25519;
-    let name = pool_name(&user, kind);
-    let found = front.store.read(user.as_str(), Some(&name)).await.map_err(internal)?;
+    let kinds = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
+    let names = kinds.map(|kind| pool_name(&user, kind));
+    let found = front.store.read(user.as_str(), Some(&names)).await.map_err(internal)?;
     let record = Record::decode(&found)?;
+
+    let pools = kinds.into_iter().zip(found.counts);
+    let pools = pools.map(|(kind, count)| PoolCount { kind, count, ..PoolCount::default() });
     Ok(Json(KeyCounts {
         identity_key: record.identity_key,
         registration_id: None,
         signed_prekey_id: record.signed_prekey.map(|prekey| prekey.id),
         signed_prekey: None,
         signed_prekey_age_ms: None,
-        pools: vec![PoolCount { kind, count: found.keys, ..PoolCount::default() }],
+        pools: pools.collect(),
         last_write: TimestampMs(0),
         access_key: record.access_key,
         device_list_seq: None,
@@ -266,7 +313,10 @@ async fn fetch<S: Store>(
     head: Parts,
     body: Bytes,
 ) -> Result<Response, Rejection> {
-    front.tokens.user(&head).await?;
+    if !front.is_backend(&head) {
+        front.tokens.user(&head).await?;
+    }
+
     let idempotency_key =
         head.headers.get(header::IDEMPOTENCY_KEY).and_then(|key| key.to_str().ok());
     let idempotency_key = idempotency_key
@@ -321,12 +371,18 @@ pub(crate) fn bundled(
     BundledPreKey { kind, status, prekey: taken.map(Into::into), last_resort, count: None }
 }
 
+fn uploads(command: &PublishKeys) -> Result<Vec<Upload>, Problem> {
+    let pools = command.pools.iter().filter(|pool| !pool.one_time_prekeys.is_empty());
+    pools.map(|pool| upload(&command.user, pool)).collect()
+}
+
 fn upload(user: &UserId, pool: &PoolUpload) -> Result<Upload, Problem> {
     let keys = pool.one_time_prekeys.iter().map(|prekey| {
         let bytes = postcard::to_allocvec(prekey).map_err(internal)?;
         Ok(Key { id: prekey.id.0, bytes })
     });
-    Ok(Upload { pool: pool_name(user, pool.kind), keys: keys.collect::<Result<_, Problem>>()? })
+    let keys = keys.collect::<Result<_, Problem>>()?;
+    Ok(Upload { pool: pool_name(user, pool.kind), keys, replace: pool.replace })
 }
 
 fn pool_name(user: &UserId, kind: PreKeyKind) -> String {

@@ -18,9 +18,9 @@ pub(super) struct Memory {
 }
 
 impl Store for Memory {
-    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+    async fn register(&self, device: &str, record: Vec<u8>, uploads: Vec<Upload>) -> Result<()> {
         lock(&self.records).insert(device.to_owned(), record);
-        self.add(vec![upload]).await
+        self.add(uploads).await
     }
 
     async fn update(&self, device: &str, record: Vec<u8>) -> Result<()> {
@@ -28,16 +28,23 @@ impl Store for Memory {
         Ok(())
     }
 
-    async fn read(&self, device: &str, pool: Option<&str>) -> Result<Found> {
+    async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
         let record = lock(&self.records).get(device).cloned();
-        let keys = pool.and_then(|pool| lock(&self.pools).get(pool).map(VecDeque::len));
-        Ok(Found { record, keys: keys.unwrap_or_default().try_into()? })
+        let mut counts = [0; 2];
+        for (count, pool) in counts.iter_mut().zip(pools.into_iter().flatten()) {
+            *count = lock(&self.pools).get(pool).map_or(0, VecDeque::len).try_into()?;
+        }
+        Ok(Found { record, counts })
     }
 
     async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
         let mut pools = lock(&self.pools);
-        for Upload { pool, keys } in uploads {
-            pools.entry(pool).or_default().extend(keys.into_iter().map(|key| key.bytes));
+        for Upload { pool, keys, replace } in uploads {
+            let pool = pools.entry(pool).or_default();
+            if replace {
+                pool.clear();
+            }
+            pool.extend(keys.into_iter().map(|key| key.bytes));
         }
         Ok(())
     }

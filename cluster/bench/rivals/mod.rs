@@ -21,11 +21,11 @@ pub(crate) mod settings;
 mod store;
 
 pub(crate) use front::bundled;
-use std::{net::Ipv4Addr, path::PathBuf, process::Command, sync::Arc};
+use std::{fs, net::Ipv4Addr, path::PathBuf, process::Command, sync::Arc};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
-use oncekey_admin::issuer::KEY_SET_FILE;
+use oncekey_admin::{backend_key, issuer::KEY_SET_FILE};
 use oncekey_cli::runtime;
 use oncekey_local::Cluster;
 use oncekey_server::tls::{self, CertificateFiles};
@@ -81,7 +81,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// The front gets the certificate of the `nodes`, and trusts their issuer.
+    /// The front gets the certificate of the `nodes`, and accepts their credentials.
     pub(crate) async fn start(rival: Rival, nodes: &Cluster) -> Result<Self> {
         let mut servers = Servers::new()?;
         let store_ports = match rival {
@@ -107,6 +107,7 @@ impl Running {
         front.arg("--certificate").arg(certs.file("server.pem"));
         front.arg("--key").arg(certs.file("server-key.pem"));
         front.arg("--key-set").arg(nodes.dir().join(KEY_SET_FILE));
+        front.arg("--backend-key").arg(nodes.dir().join(backend_key::FILE));
         self.servers.start("front", front)?;
         let address = (Ipv4Addr::LOCALHOST, self.front_port);
         self.servers
@@ -156,25 +157,34 @@ pub(crate) struct FrontArguments {
     /// The public keys of the issuer.
     #[arg(long)]
     key_set: String,
+    #[arg(long)]
+    backend_key: PathBuf,
 }
 
 /// Serves until it is killed.
 pub(crate) async fn serve_front(arguments: &FrontArguments) -> Result<()> {
     runtime::die_with(arguments.parent)?;
     let tokens = front::tokens(&arguments.key_set).await?;
+    let key = fs::read_to_string(&arguments.backend_key)?;
+    let key = Some(key.trim());
+
     #[cfg(feature = "rivals")]
     let port = arguments.store_port;
     let router = match arguments.rival {
-        Rival::Memory => front::router(Memory::default(), tokens),
+        Rival::Memory => front::router(Memory::default(), tokens, key),
         #[cfg(feature = "rivals")]
-        Rival::Etcd => front::router(etcd::Etcd::connect(port, etcd::CONNECTIONS).await?, tokens),
-        #[cfg(feature = "rivals")]
-        Rival::Postgres => {
-            front::router(postgres::Postgres::connect(port, postgres::CONNECTIONS).await?, tokens)
+        Rival::Etcd => {
+            front::router(etcd::Etcd::connect(port, etcd::CONNECTIONS).await?, tokens, key)
         }
         #[cfg(feature = "rivals")]
+        Rival::Postgres => front::router(
+            postgres::Postgres::connect(port, postgres::CONNECTIONS).await?,
+            tokens,
+            key,
+        ),
+        #[cfg(feature = "rivals")]
         Rival::Redis => {
-            front::router(redis::Redis::connect(port, redis::CONNECTIONS).await?, tokens)
+            front::router(redis::Redis::connect(port, redis::CONNECTIONS).await?, tokens, key)
         }
         #[cfg(feature = "rivals")]
         Rival::RedisRetry => {
@@ -182,7 +192,7 @@ pub(crate) async fn serve_front(arguments: &FrontArguments) -> Result<()> {
                 .await?
                 .recognizing_retries()
                 .await?;
-            front::router(store, tokens)
+            front::router(store, tokens, key)
         }
     };
     let files =

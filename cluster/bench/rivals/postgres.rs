@@ -53,9 +53,12 @@ pub(super) const SCHEMA: &str = "\
     ALTER TABLE devices ALTER record SET STORAGE PLAIN; \
     ALTER TABLE prekeys ALTER key SET STORAGE PLAIN";
 
+/// Goes before [`ADD`], and empties the pools that are replaced.
+const REPLACE: &str = "WITH replaced AS (DELETE FROM prekeys WHERE pool = ANY($4))";
 const ADD: &str = "\
     INSERT INTO prekeys SELECT * FROM unnest($1::text[], $2::int[], $3::bytea[]) ON CONFLICT DO NOTHING";
 const READ: &str = "SELECT record FROM devices WHERE name = $1";
+const COUNT: &str = "SELECT count(*) FROM prekeys WHERE pool";
 const UPDATE: &str = "UPDATE devices SET record = $2 WHERE name = $1";
 /// Goes before [`ADD`].
 const REGISTER: &str =
@@ -155,8 +158,8 @@ impl Connection {
             prepare(format!("{REGISTER} {ADD}")),
             prepare(UPDATE.to_owned()),
             prepare(READ.to_owned()),
-            prepare(format!("SELECT ({READ}), count(*) FROM prekeys WHERE pool = $2")),
-            prepare(ADD.to_owned()),
+            prepare(format!("SELECT ({READ}), ({COUNT} = $2), ({COUNT} = $3)")),
+            prepare(format!("{REPLACE} {ADD}")),
             prepare(take_statement(1)),
             prepare(take_statement(2)),
         )?;
@@ -172,10 +175,10 @@ impl Connect for Postgres {
 }
 
 impl Store for Postgres {
-    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
+    async fn register(&self, device: &str, record: Vec<u8>, uploads: Vec<Upload>) -> Result<()> {
         let connection = least_busy(&self.connections)?;
         let Connection { client, register, .. } = &*connection;
-        let Columns { pools, ids, keys } = Columns::of(std::slice::from_ref(&upload));
+        let Columns { pools, ids, keys } = Columns::of(&uploads);
         client.execute(register, &[&pools, &ids, &keys, &device, &record]).await?;
         Ok(())
     }
@@ -186,23 +189,29 @@ impl Store for Postgres {
         Ok(())
     }
 
-    async fn read(&self, device: &str, pool: Option<&str>) -> Result<Found> {
+    async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
         let connection = least_busy(&self.connections)?;
         let Connection { client, read, count, .. } = &*connection;
-        let Some(pool) = pool else {
+        let Some([first, second]) = pools else {
             let row = client.query_opt(read, &[&device]).await?;
-            return Ok(Found { record: row.map(|row| row.try_get(0)).transpose()?, keys: 0 });
+            return Ok(Found {
+                record: row.map(|row| row.try_get(0)).transpose()?,
+                counts: [0; 2],
+            });
         };
 
-        let row = client.query_one(count, &[&device, &pool]).await?;
-        Ok(Found { record: row.try_get(0)?, keys: row.try_get::<_, i64>(1)?.try_into()? })
+        let row = client.query_one(count, &[&device, first, second]).await?;
+        let count = |column| anyhow::Ok(row.try_get::<_, i64>(column)?.try_into()?);
+        Ok(Found { record: row.try_get(0)?, counts: [count(1)?, count(2)?] })
     }
 
     async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
         let connection = least_busy(&self.connections)?;
         let Connection { client, add, .. } = &*connection;
         let Columns { pools, ids, keys } = Columns::of(&uploads);
-        client.execute(add, &[&pools, &ids, &keys]).await?;
+        let replacing = uploads.iter().filter(|upload| upload.replace);
+        let replaced = Vec::from_iter(replacing.map(|upload| &upload.pool));
+        client.execute(add, &[&pools, &ids, &keys, &replaced]).await?;
         Ok(())
     }
 

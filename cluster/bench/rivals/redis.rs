@@ -121,8 +121,8 @@ impl Redis {
 }
 
 impl Store for Redis {
-    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
-        let mut commands = push(&[upload]);
+    async fn register(&self, device: &str, record: Vec<u8>, uploads: Vec<Upload>) -> Result<()> {
+        let mut commands = push(&uploads);
         commands.cmd("SET").arg(device).arg(&record[..]);
         self.replicate(commands).await.map(drop)
     }
@@ -133,17 +133,17 @@ impl Store for Redis {
         self.replicate(commands).await.map(drop)
     }
 
-    async fn read(&self, device: &str, pool: Option<&str>) -> Result<Found> {
+    async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
         let mut reader = self.reader.clone();
-        let Some(pool) = pool else {
+        let Some([first, second]) = pools else {
             let record = cmd("GET").arg(device).query_async(&mut reader).await?;
-            return Ok(Found { record, keys: 0 });
+            return Ok(Found { record, counts: [0; 2] });
         };
 
         let mut commands = Pipeline::new();
-        commands.cmd("GET").arg(device).cmd("LLEN").arg(pool);
-        let (record, keys) = commands.query_async(&mut reader).await?;
-        Ok(Found { record, keys })
+        commands.cmd("GET").arg(device).cmd("LLEN").arg(first).cmd("LLEN").arg(second);
+        let (record, first, second) = commands.query_async(&mut reader).await?;
+        Ok(Found { record, counts: [first, second] })
     }
 
     async fn add(&self, uploads: Vec<Upload>) -> Result<()> {
@@ -180,6 +180,12 @@ fn push(uploads: &[Upload]) -> Pipeline {
         commands.cmd("RPUSH").arg(&upload.pool);
         for key in &upload.keys {
             commands.arg(&key.bytes[..]);
+        }
+
+        // The old keys go last, so that no fetch finds the pool empty.
+        if upload.replace {
+            let first_kept = -upload.keys.len().cast_signed();
+            commands.cmd("LTRIM").arg(&upload.pool).arg(first_kept).arg(-1);
         }
     }
     commands

@@ -9,10 +9,12 @@ pub(super) struct Key {
     pub(super) bytes: Vec<u8>,
 }
 
-/// Keys to append to a pool.
+/// Keys to append to a pool. There is at least one, and their ids are above all earlier ones.
 pub(super) struct Upload {
     pub(super) pool: String,
     pub(super) keys: Vec<Key>,
+    /// Whether the pool's other keys are dropped.
+    pub(super) replace: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -38,8 +40,8 @@ pub(super) struct Taken {
 pub(super) struct Found {
     /// It is `None` if the device is not registered.
     pub(super) record: Option<Vec<u8>>,
-    /// The number of keys in the pool, or 0 if the read has named none.
-    pub(super) keys: u32,
+    /// The number of keys in each pool, or 0 if the read has named none.
+    pub(super) counts: [u32; 2],
 }
 
 /// Each operation returns when the store has made it as durable as it can.
@@ -49,15 +51,19 @@ pub(super) trait Store: Send + Sync + 'static {
         &self,
         device: &str,
         record: Vec<u8>,
-        upload: Upload,
+        uploads: Vec<Upload>,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Replaces the record of a registered device.
     fn update(&self, device: &str, record: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Reads the record of a device and counts the keys of a pool, in one round trip. Unlike a
+    /// Reads the record of a device and counts the keys of its pools, in one round trip. Unlike a
     /// node, the primary does not make sure that it still leads.
-    fn read(&self, device: &str, pool: Option<&str>) -> impl Future<Output = Result<Found>> + Send;
+    fn read(
+        &self,
+        device: &str,
+        pools: Option<&[String; 2]>,
+    ) -> impl Future<Output = Result<Found>> + Send;
 
     /// Appends keys to several pools, in one round trip.
     fn add(&self, uploads: Vec<Upload>) -> impl Future<Output = Result<()>> + Send;

@@ -135,6 +135,27 @@ impl RegisteredDevice {
     }
 }
 
+/// Checks the keys of a backend's publish, and returns the command. `stored` is the identity key of
+/// the device, if that is registered.
+///
+/// # Errors
+///
+/// Fails if the body is malformed or has too many keys, if the device has no identity key, or if one
+/// of its keys or signatures is invalid.
+pub fn backend_publish(
+    user: UserId,
+    device: DeviceId,
+    stored: Option<IdentityKey>,
+    body: &[u8],
+) -> Result<PublishKeys, Problem> {
+    let body: keys::PublishKeys = parse_json(body)?;
+    let identity_key =
+        body.identity_key.clone().or(stored).ok_or_else(|| unknown_device(device))?;
+    let now = Clock::system().now().to_seconds();
+    let author = Author { user, device, signed_by: None };
+    publish::command(author, PublishMode::Register, identity_key, body, now)
+}
+
 /// Parses the body of a fetch.
 ///
 /// # Errors

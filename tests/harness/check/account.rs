@@ -113,6 +113,13 @@ impl<'a> Account<'a> {
                 device.expect_counts(counts)?;
                 Ok(false)
             }
+            (Call::Lookup { .. }, Some(Outcome::LookedUp { devices, .. })) => {
+                let mut shown = devices.clone();
+                shown.retain(|device, _| self.only.is_none_or(|only| only == *device));
+                let stored = self.devices.iter().map(|(id, device)| (*id, device.identity));
+                expect("list of identity keys", &stored.collect(), &shown)?;
+                Ok(false)
+            }
             (Call::Remove { device, time, .. }, _) => self.remove(*device, *time),
             (Call::Publish(publish), None) => Ok(self.publish(publish)?.is_some()),
             (Call::Publish(publish), Some(Outcome::Published { added, counts, .. })) => {

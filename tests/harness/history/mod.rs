@@ -150,8 +150,7 @@ impl Reader {
         let Invoke { op: number, at_ns: invoked, client, call } = invoke;
         ensure!(self.last < Some(number), "call {number} follows a later one; numbers must grow");
         self.last = Some(number);
-        let is_read = matches!(call, Call::Count { .. });
-        let key = (client.clone(), call.clone(), is_read.then_some(number));
+        let key = (client.clone(), call.clone(), call.is_read().then_some(number));
         let Some(History { operations, .. }) = &mut self.history else { return Ok(()) };
         let place = *self.known.entry(key).or_insert_with(|| {
             operations.push(Operation { client, call, tries: Vec::new() });
@@ -193,7 +192,7 @@ impl Operation {
     }
 
     pub fn is_read(&self) -> bool {
-        matches!(self.call, Call::Count { .. })
+        self.call.is_read()
     }
 
     /// The tries that were committed.
@@ -252,6 +251,7 @@ impl fmt::Display for Operation {
             Call::Publish(publish) => write!(f, "publish of device {}", publish.device)?,
             Call::Remove { device, .. } => write!(f, "removal of device {device}")?,
             Call::Count { device, .. } => write!(f, "read of device {device}")?,
+            Call::Lookup { user } => write!(f, "lookup of {user}")?,
         }
         let numbers: Vec<_> = self.tries.iter().map(|call| call.number.to_string()).collect();
         write!(f, " by {} (call {})", self.client, numbers.join(", "))

@@ -94,6 +94,10 @@ pub enum Call {
         user: UserId,
         device: DeviceId,
     },
+    /// A linearizable read of a user's devices.
+    Lookup {
+        user: UserId,
+    },
 }
 
 /// No two publishes of a device have the same time, or a one-time prekey in common.
@@ -182,7 +186,13 @@ pub enum Outcome {
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         ids: BTreeMap<PreKeyKind, Vec<(OneTimePreKeyId, OneTimePreKeyId)>>,
     },
-    /// The call changed nothing.
+    LookedUp {
+        /// The last entry that the answer reflects.
+        at: Place,
+        /// The identity key of each device.
+        devices: BTreeMap<DeviceId, Digest>,
+    },
+    /// The call changed nothing. A lookup that is marked as possibly stale counts as refused.
     Refused {
         why: String,
     },
@@ -387,14 +397,19 @@ impl Call {
             Self::Fetch { user, .. }
             | Self::Publish(Publish { user, .. })
             | Self::Remove { user, .. }
-            | Self::Count { user, .. } => user,
+            | Self::Count { user, .. }
+            | Self::Lookup { user } => user,
         }
     }
 
-    /// The device that writes or is read; none for a fetch.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Count { .. } | Self::Lookup { .. })
+    }
+
+    /// The device that writes or is read; none for a fetch or a lookup.
     pub fn device(&self) -> Option<DeviceId> {
         match self {
-            Self::Fetch { .. } => None,
+            Self::Fetch { .. } | Self::Lookup { .. } => None,
             Self::Publish(Publish { device, .. })
             | Self::Remove { device, .. }
             | Self::Count { device, .. } => Some(*device),
@@ -409,7 +424,8 @@ impl Outcome {
             Self::Fetched { at, .. }
             | Self::Published { at, .. }
             | Self::Removed { at }
-            | Self::Counted { at, .. } => Some(at),
+            | Self::Counted { at, .. }
+            | Self::LookedUp { at, .. } => Some(at),
             Self::Unavailable { .. } | Self::Refused { .. } | Self::Unknown { .. } => None,
         }
     }
@@ -442,6 +458,7 @@ impl Outcome {
             Self::Published { .. } => matches!(call, Call::Publish(_)),
             Self::Removed { .. } => matches!(call, Call::Remove { .. }),
             Self::Counted { .. } => matches!(call, Call::Count { .. }),
+            Self::LookedUp { .. } => matches!(call, Call::Lookup { .. }),
             Self::Refused { .. } | Self::Unknown { .. } => true,
         }
     }

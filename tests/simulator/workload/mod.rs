@@ -7,6 +7,7 @@ mod messengers;
 mod operator;
 mod probed;
 mod probes;
+mod readers;
 
 use std::{
     collections::BTreeMap,
@@ -64,6 +65,7 @@ use crate::{
     plan::{self, Plan},
 };
 pub(crate) use probed::{Claim, Probed};
+pub(crate) use readers::Focus;
 
 /// Time for one attempt if the nodes are near each other; short, so that a caller of a dead node
 /// soon asks another.
@@ -113,6 +115,9 @@ pub(crate) struct Shared {
     /// The members to which clients send no requests.
     pub(crate) avoided: Mutex<Vec<NodeId>>,
     pub(crate) probed_users: Mutex<Vec<UserHash>>,
+    /// The users whose keys are [read](readers) while they change.
+    pub(crate) read_users: Mutex<Vec<UserId>>,
+    pub(crate) focus: Mutex<Option<Focus>>,
     /// The user whose keys the probes upload.
     pub(crate) uploader: Mutex<Option<UserHash>>,
     probes: Mutex<BTreeMap<(NodeId, UserHash), Probed>>,
@@ -167,6 +172,8 @@ struct Clients {
     shared: Arc<Shared>,
     recorder: Recorder,
     nodes: HttpTransport,
+    /// The members to which these clients send no requests, besides those that all avoid.
+    skipped: Vec<NodeId>,
     /// The probes have connections of their own, which no earlier fault has left hanging.
     probing: HttpTransport,
     /// The large user's. A transport stands for one link, on which a request may wait minutes
@@ -195,6 +202,7 @@ pub(crate) async fn run(
         shared: Arc::clone(&shared),
         recorder,
         nodes: transport(),
+        skipped: Vec::new(),
         probing: transport(),
         uploading: transport(),
         policy: Arc::new(policy),
@@ -204,8 +212,10 @@ pub(crate) async fn run(
         (0..count).map(|number| UserId::new(format!("{name}-{number}"))).collect()
     };
     let (users, quiet) = (named("user", plan.users)?, named("quiet", plan.quiet_users)?);
-    let probed = probed::users(plan.shards_max)?;
+    let probed = probed::users("probed", plan.shards_max)?;
     *shared.probed_users.lock() = probed.iter().map(UserHash::of).collect();
+    let read_users = probed::users("read", plan.shards_first + 1)?;
+    shared.read_users.lock().clone_from(&read_users);
 
     let conversations = Conversations {
         environment: clients.messengers(sockets),
@@ -221,9 +231,10 @@ pub(crate) async fn run(
         clients.recorder.event(record::AUTHENTICATED, None, "");
     }
     clients.form().await?;
-    let (owners, probed_owners, uploader, _, large) = tokio::try_join!(
+    let (owners, probed_owners, read_owners, uploader, _, large) = tokio::try_join!(
         clients.register_all(&users, plan.devices),
         clients.register_all(&probed, 1),
+        clients.register_all(&read_users, 1),
         clients.register_uploader(),
         clients.register_all(&quiet, 1),
         clients.register_large(),
@@ -234,6 +245,9 @@ pub(crate) async fn run(
     let mut tasks = JoinSet::new();
     for owner in owners {
         tasks.spawn(clients.clone().publish(owner));
+    }
+    for owner in read_owners {
+        tasks.spawn(clients.clone().write_and_read(owner));
     }
     for caller in 0..plan.callers {
         tasks.spawn(clients.clone().call_for_bundles(caller, users.clone(), quiet.clone()));
@@ -308,7 +322,7 @@ impl Clients {
     ) -> Result<Recorded> {
         let public = |id: &NodeId| format!("{}:{PUBLIC}", Host::Node(*id));
         let mut members = self.shared.members.lock().clone();
-        members.retain(|member| !self.shared.is_avoided(*member));
+        members.retain(|member| !self.shared.is_avoided(*member) && !self.skipped.contains(member));
         let mut endpoints: Vec<_> = members.iter().map(public).collect();
         endpoints.shuffle(rng);
         let mut config = self.config(&endpoints, caller.clone())?;

@@ -36,11 +36,12 @@ impl Claim {
     }
 }
 
-/// A user in each of so many `shards`. While there are fewer, each has at least one, too.
-pub(super) fn users(shards: u16) -> Result<Vec<UserId>> {
+/// A user in each of so many `shards`, whose name begins with `name`. While there are fewer shards,
+/// each has at least one, too.
+pub(super) fn users(name: &str, shards: u16) -> Result<Vec<UserId>> {
     let map = ShardMap::new(shards)?;
     let user_in = |shard| {
-        let mut users = (0..).filter_map(|number| UserId::new(format!("probed-{number}")).ok());
+        let mut users = (0..).filter_map(|number| UserId::new(format!("{name}-{number}")).ok());
         users.find(|user| map.shard_of(user) == shard).context("a shard has no user")
     };
     map.shards().map(user_in).collect()

@@ -158,7 +158,7 @@ impl Clients {
     }
 
     /// A transport that sends each call to one node, and repeats it only after a lost connection.
-    fn only(
+    pub(super) fn only(
         &self,
         endpoint: String,
         timeout: Duration,

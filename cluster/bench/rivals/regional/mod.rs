@@ -106,12 +106,14 @@ impl Regional {
         let tokens = front::tokens(&self.dir().join(KEY_SET_FILE).to_string_lossy()).await?;
         Ok(match self.product {
             Product::Patroni(_) => {
-                front::router(Routing::<Postgres>::start(members, agents).await, tokens)
+                front::router(Routing::<Postgres>::start(members, agents).await, tokens, None)
             }
             Product::Sentinel => {
-                front::router(Routing::<Redis>::start(members, agents).await, tokens)
+                front::router(Routing::<Redis>::start(members, agents).await, tokens, None)
             }
-            Product::Etcd => front::router(Routing::<Etcd>::start(members, agents).await, tokens),
+            Product::Etcd => {
+                front::router(Routing::<Etcd>::start(members, agents).await, tokens, None)
+            }
         })
     }
 

@@ -54,16 +54,16 @@ impl<S: Connect> Routing<S> {
 }
 
 impl<S: Connect> Store for Routing<S> {
-    async fn register(&self, device: &str, record: Vec<u8>, upload: Upload) -> Result<()> {
-        self.primary().store.register(device, record, upload).await
+    async fn register(&self, device: &str, record: Vec<u8>, uploads: Vec<Upload>) -> Result<()> {
+        self.primary().store.register(device, record, uploads).await
     }
 
     async fn update(&self, device: &str, record: Vec<u8>) -> Result<()> {
         self.primary().store.update(device, record).await
     }
 
-    async fn read(&self, device: &str, pool: Option<&str>) -> Result<Found> {
-        self.primary().store.read(device, pool).await
+    async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
+        self.primary().store.read(device, pools).await
     }
 
     async fn add(&self, uploads: Vec<Upload>) -> Result<()> {

@@ -67,6 +67,7 @@ fn a_benchmark_that_could_not_end_well_does_not_begin() {
     let dir = tempfile::tempdir().expect("a folder");
     for (arguments, says) in [
         (["--json", "missing/bench.json"], "cannot write missing/bench.json"),
+        (["--workloads", "polls"], "need --profile library"),
         (["--data-mb", "10000000"], "the keys alone need 30000000 MB"),
     ] {
         let mut bench = Command::new(env!("CARGO_BIN_EXE_oncekey-bench"));
@@ -81,7 +82,7 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
     let dir = tempfile::tempdir().expect("a folder");
     let (json, chart) = (dir.path().join("bench.json"), dir.path().join("chart.svg"));
     let mut bench = bench(&json);
-    bench.args(["--rivals", "memory", "--chart"]).arg(&chart);
+    bench.args(["--profile", "library", "--rivals", "memory", "--chart"]).arg(&chart);
     let resources = dir.path().join("resources.svg");
     bench.arg("--resources").arg(&resources);
     let (report, said) = measured(bench, &json);
@@ -122,6 +123,22 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
 }
 
 #[test]
+fn the_pools_of_a_backend_are_replaced_and_no_key_is_withheld() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let json = dir.path().join("bench.json");
+    let mut bench = bench(&json);
+    bench.args(["--rivals", "memory", "--workloads", "steady-state", "--duration-ms", "4000"]);
+    let (report, said) = measured(bench, &json);
+
+    for figure in ["/steps/0/median/read/p50_ms", "/steps/1/median/upload/p50_ms"] {
+        assert!(number(&report, figure) > 0.0, "{figure} in {report:#}");
+    }
+    for violation in ["delivered_twice", "never_published", "undelivered", "withheld"] {
+        assert_eq!(report["audits"]["memory"][violation], 0, "{said}");
+    }
+}
+
+#[test]
 fn idle_nodes_and_an_import_under_load_are_measured() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
@@ -149,4 +166,12 @@ fn a_cluster_grows_under_load() {
     assert!(number(&report, "/growth/0/splits_s/2") > 0.0);
     assert!(number(&report, "/growth/0/fetch/max_ms") > 0.0);
     assert_eq!(report["steps"][1]["server"], "oncekey-grown");
+
+    // At any size, a fetch needs at most one entry, and each of its three replicas one sync.
+    for size in ["/counts/0", "/counts/1"] {
+        let count = |name| number(&report, &format!("{size}/{name}"));
+        assert!((0.1..1.2).contains(&count("entries")), "{report:#}");
+        assert!((0.1..3.6).contains(&count("syncs")), "{report:#}");
+        assert!(count("idle_requests") > 0.0, "{report:#}");
+    }
 }

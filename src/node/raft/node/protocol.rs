@@ -55,6 +55,9 @@ macro_rules! requests {
             type Reply = $reply;
         })*
 
+        /// The name of each request, with its number.
+        pub(crate) const NAMES: &[(&str, u8)] = &[$((stringify!($request), $kind)),*];
+
         /// Decodes a request and encodes it again. Returns `None` if it is invalid.
         #[cfg(feature = "test-util")]
         pub(crate) fn reencoded_request(kind: u8, body: &[u8]) -> Option<Vec<u8>> {

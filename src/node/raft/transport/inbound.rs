@@ -231,6 +231,7 @@ async fn answer(
         let (RequestHead { id, position, kind }, body) =
             wire::split_head(&frame.freeze()).map_err(|error| error.to_string())?;
         peer.positions.record(position);
+        pool.received[usize::from(kind)].increment();
         let answer = Arc::clone(&service).answer(node, RawRequest { kind, body });
         let mut answering = Box::pin(Arc::clone(&replies).send(id, answer, room));
 

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
+use oncekey_storage::metrics::Counter;
 use oncekey_types::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,8 @@ pub(crate) struct PeerPool {
     pub(crate) identity: Arc<Identity>,
     pub(crate) known_members: KnownMembers,
     pub(crate) ticks: Ticks,
+    /// How many requests the members have sent to this node, by their number.
+    pub(crate) received: [Counter; 256],
     pub(super) me: Member,
     pub(super) protocols: Protocols,
     /// How long a node may pause before it counts as lost.
@@ -97,6 +100,7 @@ impl PeerPool {
             identity,
             known_members,
             ticks: Ticks::starting_now(),
+            received: std::array::from_fn(|_| Counter::default()),
             me,
             protocols,
             node_timeout,

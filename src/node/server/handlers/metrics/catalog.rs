@@ -320,6 +320,12 @@ const SHARDS: &[Metric] = &[
             }
         },
     ),
+    counter(
+        "oncekey_peer_requests_total",
+        &["request"],
+        "Requests from other nodes. Their names may change with the version.",
+        |scrape, out| out.counters(scrape.app.node.peer_requests()),
+    ),
     gauge(
         "oncekey_shard_last_log_index",
         &["shard"],

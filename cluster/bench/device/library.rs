@@ -1,23 +1,17 @@
-//! Makes the requests of devices, without their tokens, and for much less CPU time than the client
-//! library.
-//!
-//! The signatures are real. The one-time prekeys are random bytes in a valid encoding, whose
-//! secrets nobody has.
+//! The requests of a device with our client library.
 
 use std::{ops::Range, sync::Arc};
 
 use anyhow::Result;
-use ed25519_dalek::{Signer as _, SigningKey};
 use hyper::Method;
 use oncekey_api::{
-    header, import,
+    header,
     keys::{PoolKeys, PreKey, PublishKeys, SignedPreKey},
     path,
     signature::content_digest,
 };
 use oncekey_types::{
-    AccessKey, ByteString, DeviceId, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq,
-    SignedPreKeyId, UnixSeconds, UserId,
+    AccessKey, Epoch, HashedAccessKey, OneTimePreKeyId, PreKeyKind, Seq, UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind},
 };
 use oncekey_x3dh::{
@@ -28,25 +22,18 @@ use oncekey_x3dh::{
         KemPreKeyPair, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPair,
     },
 };
-use rand::Rng as _;
 
+use super::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
 use crate::{
     request::{Request, Signer, now},
-    workload::{KEM_KEY_BYTES, Pool, Profile, REFILL_KEYS, X25519_KEY_BYTES},
+    workload::{Pool, Profile},
 };
 
-const DEVICE: DeviceId = DeviceId(1);
-const SIGNED_PREKEY: SignedPreKeyId = SignedPreKeyId(1);
 const SIGNED_PREKEY_LIFETIME_S: u64 = 30 * 24 * 60 * 60;
-/// The id of the first key of each pool. The last-resort KEM prekey of libsignal has the one before.
-pub(crate) const FIRST_ID: u32 = 2;
 /// The client library registers with so many one-time prekeys, and does not sign them in a batch.
 const SIGNED_ALONE: u32 = 16;
-/// The one-time prekeys of each kind that Signal's applications keep.
-const LIBSIGNAL_POOL_KEYS: u32 = 100;
 
-/// The only device of its user.
-pub(crate) struct Device {
+pub(crate) struct LibraryDevice {
     pub(crate) user: UserId,
     profile: Profile,
     identity: IdentityKeyPair,
@@ -54,7 +41,7 @@ pub(crate) struct Device {
     access_key: AccessKey,
 }
 
-impl Device {
+impl LibraryDevice {
     pub(crate) fn new(user: UserId, profile: Profile) -> Self {
         let identity = IdentityKeyPair::from_seed(&rand::random());
         let authentication = Arc::new(AuthenticationKeyPair::from_seed(&rand::random()));
@@ -64,14 +51,7 @@ impl Device {
 
     /// Reads the devices of this device's user.
     pub(crate) fn lookup(&self) -> Request {
-        let path = path::user(&self.user);
-        Request {
-            method: Method::GET,
-            path,
-            headers: String::new(),
-            body: Vec::new(),
-            signer: None,
-        }
+        Request::new(Method::GET, path::user(&self.user), Vec::new())
     }
 
     /// The lookup of a recipient, who has found this user's access key in the first message.
@@ -80,18 +60,6 @@ impl Device {
         self.lookup().with_header(&format!("{}: {access_key}\r\n", header::ACCESS_KEY))
     }
 
-    /// Takes one key of each of this device's pools.
-    pub(crate) fn fetch(&self) -> Request {
-        Request {
-            method: Method::POST,
-            path: path::user_bundles(&self.user),
-            headers: format!("{}: {:032x}\r\n", header::IDEMPOTENCY_KEY, rand::random::<u128>()),
-            body: self.profile.fetch_body().into(),
-            signer: None,
-        }
-    }
-
-    /// Counts the keys of both pools.
     pub(crate) fn count(&self) -> Request {
         self.signed(Method::GET, path::keys_with_ids(&self.user, DEVICE), Vec::new())
     }
@@ -151,9 +119,10 @@ impl Device {
 
     /// The publish that refills the pools after so many `earlier` refills.
     pub(crate) fn refill(&self, earlier: u32, epoch: Epoch) -> Result<Request> {
+        let keys = self.profile.refills().keys;
         self.upload(epoch, |pool| {
-            let start = pool.keys + earlier * REFILL_KEYS;
-            start..start + REFILL_KEYS
+            let start = pool.keys + earlier * keys;
+            start..start + keys
         })
     }
 
@@ -188,7 +157,7 @@ impl Device {
             key_id: path::key_id(&self.user, DEVICE),
             content_digest: content_digest(&body),
         };
-        Request { method, path, headers: String::new(), body, signer: Some(signer) }
+        Request { signer: Some(signer), ..Request::new(method, path, body) }
     }
 
     fn first_prekeys(&self) -> Result<Vec<PreKey>> {
@@ -266,80 +235,4 @@ fn last_resort(identity: &IdentityKeyPair, address: &Address) -> PreKey {
     let kem = KemPreKeyPair::generate(id, KemPreKeyKind::LastResort, rng);
     let kem = kem.sign(identity, address, rng);
     PreKey { id: None, key: kem.key.to_bytes().into(), signature: kem.signature.to_bytes().into() }
-}
-
-/// A device of libsignal with full pools, as another server would export it.
-pub(crate) fn libsignal(user: UserId) -> import::Device {
-    // XEdDSA is Ed25519 with a public key whose sign bit is clear.
-    let identity = loop {
-        let identity = SigningKey::from_bytes(&rand::random());
-        if identity.verifying_key().as_bytes()[31] < 0x80 {
-            break identity;
-        }
-    };
-
-    let unsigned = |kind, id| PreKey {
-        id: Some(id),
-        key: with_type(kind, &random_key(kind)),
-        signature: ByteString::default(),
-    };
-    let signed = |kind, id| {
-        let prekey = unsigned(kind, id);
-        PreKey { signature: identity.sign(&prekey.key.0).to_bytes().into(), ..prekey }
-    };
-    let pool = |kind: PreKeyKind| {
-        let ids = FIRST_ID..FIRST_ID + LIBSIGNAL_POOL_KEYS;
-        let prekeys =
-            ids.map(|id| if kind.is_kem() { signed(kind, id) } else { unsigned(kind, id) });
-        let last_resort = kind.is_kem().then(|| signed(kind, FIRST_ID - 1));
-        PoolKeys { kind, one_time_prekeys: prekeys.collect(), last_resort, ..PoolKeys::default() }
-    };
-
-    let key = with_type(PreKeyKind::X25519, identity.verifying_key().to_montgomery().as_bytes());
-    let prekey = signed(PreKeyKind::X25519, SIGNED_PREKEY.0);
-    import::Device {
-        user,
-        device: DEVICE,
-        registration_id: None,
-        identity_key: IdentityKey { kind: IdentityKind::Curve25519, key },
-        signed_prekey: Some(SignedPreKey {
-            id: SIGNED_PREKEY,
-            key: prekey.key,
-            signature: prekey.signature,
-            created: None,
-            expires: None,
-        }),
-        pools: vec![pool(PreKeyKind::X25519), pool(PreKeyKind::MlKem1024)],
-        epoch: Epoch::default(),
-    }
-}
-
-/// A public key that passes the checks of a node, and that no store can compress.
-fn random_key(kind: PreKeyKind) -> Vec<u8> {
-    const KEM_MODULUS: u32 = 3329;
-    const KEM_SEED_BYTES: usize = 32;
-
-    if kind != PreKeyKind::MlKem1024 {
-        let mut key: [u8; X25519_KEY_BYTES] = rand::random();
-        key[X25519_KEY_BYTES - 1] &= 0x7f;
-        return key.into();
-    }
-
-    let mut key = vec![0; KEM_KEY_BYTES];
-    rand::rng().fill_bytes(&mut key);
-
-    // Three bytes hold two coefficients, each of which must be below the modulus (FIPS 203, section
-    // 7.2).
-    for bytes in key[..KEM_KEY_BYTES - KEM_SEED_BYTES].as_chunks_mut::<3>().0 {
-        let pair = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
-        let (low, high) = ((pair & 0xfff) % KEM_MODULUS, (pair >> 12) % KEM_MODULUS);
-        bytes.copy_from_slice(&(high << 12 | low).to_le_bytes()[..3]);
-    }
-    key
-}
-
-/// The key as libsignal serializes it.
-fn with_type(kind: PreKeyKind, key: &[u8]) -> ByteString {
-    let type_byte = if kind == PreKeyKind::MlKem1024 { 0x08 } else { 0x05 };
-    ByteString([&[type_byte], key].concat())
 }
