@@ -7,6 +7,8 @@
 #   BENCH=…   an existing release build of `oncekey-bench`
 #   GLIBC=…   the oldest glibc that the program must run with, such as 2.17; needs zig and
 #             cargo-zigbuild
+#   RIVALS=…  builds `oncekey-bench` instead, as the front of these stores, such as postgres,redis.
+#             ONCEKEY_BIN must name a release build of `oncekey`.
 set -euo pipefail
 file=$(realpath "${1:?name the file to build}")
 cd "$(dirname "$0")/.."
@@ -19,11 +21,20 @@ if [[ $(llvm-profdata merge --version 2>&1) != *"version $llvm."* ]]; then
   exit 1
 fi
 
-[ -n "${BENCH:-}" ] || cargo build --release --locked -p oncekey-bench
-bench=${BENCH:-${CARGO_TARGET_DIR:-target}/release/oncekey-bench}
-
 profile=$(mktemp -d)
 trap 'rm -rf "$profile"' EXIT
+if [ -n "${RIVALS:-}" ]; then
+  package=(-p oncekey-bench --features "jemalloc,rivals")
+  program=$profile/target/$host/release/oncekey-bench
+  bench=("$program" --rivals "$RIVALS")
+else
+  package=(-p oncekey-cli --features full)
+  program=$profile/target/$host/release/oncekey
+  [ -n "${BENCH:-}" ] || cargo build --release --locked -p oncekey-bench
+  bench=("${BENCH:-${CARGO_TARGET_DIR:-target}/release/oncekey-bench}")
+  export ONCEKEY_BIN=$program
+fi
+
 # These two slow down every rebuild and gain little, so other release builds go without them.
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # Asked to strip debug information, zig also strips the function names that backtraces show.
@@ -33,18 +44,18 @@ export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # the usual folder.
 build() {
   RUSTFLAGS=$1 cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
-    --target-dir "$profile/target" -p oncekey-cli --features full
+    --target-dir "$profile/target" "${package[@]}"
 }
-program=$profile/target/$host/release/oncekey
 
 # A profile finds functions by their symbols, which differ between `build` and `zigbuild`. So both
 # builds use the same command. But zig cannot link the instrumented program, which only has to run
 # here.
 build "-Cprofile-generate=$profile${GLIBC:+ -Clinker=cc}"
-export ONCEKEY_BIN=$program LLVM_PROFILE_FILE=$profile/%p.profraw
-# Code that is missing from the profile is optimised for size. So the run includes flushes and an
+export LLVM_PROFILE_FILE=$profile/%p.profraw
+# Code that is missing from the profile is optimised for size. So the runs include flushes and an
 # import.
-"$bench" --data-mb 100 --workloads steady-state,fixed-rate,new-connections --import 100 --runs 2 --duration-ms 2000
+"${bench[@]}" --runs 2 --duration-ms 2000 --data-mb 100 --workloads steady-state,fixed-rate --import 100
+"${bench[@]}" --runs 2 --duration-ms 2000 --data-mb 30 --workloads steady-state,new-connections --profile library
 llvm-profdata merge --output "$profile/merged" "$profile"/*.profraw
 build "-Cprofile-use=$profile/merged"
 

@@ -54,8 +54,8 @@ pub const REGION_LOST: &str = "region_lost";
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 /// The event of a node that dies after it has deleted a state to make room for a snapshot.
 pub const DIED_WITHOUT_STATE: &str = "died_without_state";
-/// The event that followers can reach a leader again which does not know that it was replaced.
-pub const STALE_LEADER_ASKED: &str = "stale_leader_asked";
+/// The event that followers still ask a leader, although they have elected another.
+pub const STALE_LEADER: &str = "stale_leader";
 /// The event that a leader is replaced while a learner, or one of five voters, still follows it.
 pub const STALE_MINORITY: &str = "stale_minority";
 
@@ -65,7 +65,7 @@ const EVENTS: [&str; 30] = [
     NODE_ADDED,
     DIED_IN_TRANSIT,
     DIED_WITHOUT_STATE,
-    STALE_LEADER_ASKED,
+    STALE_LEADER,
     PROMISE_CHECKED,
     OUTAGE_REPORTED,
     "cannot_dial",

@@ -14,6 +14,7 @@ use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::{
+    clock::TICK,
     corruption::StateFault,
     damage::{Damage, IN_RESERVE_BYTES},
     network::{Host, LinkFault},
@@ -41,7 +42,9 @@ const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 /// How long it is down then: shortly, so that the others are not far ahead of its log.
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
 /// Time until a leader is kept stale, and until one is again.
-const STALE_LEADER_EVERY_MS: RangeInclusive<u64> = 2_000..=10_000;
+const STALE_LEADER_EVERY_MS: RangeInclusive<u64> = 4_000..=12_000;
+/// How long no other fault begins before that, so that the shard can elect a new leader in time.
+const CALM: Duration = Duration::from_secs(1);
 /// Time until the state of a node becomes wrong, and until that of one does again.
 const STATE_FAULT_EVERY_MS: RangeInclusive<u64> = 1_000..=14_000;
 /// How long a disk is too small for two copies, from a fault after which its node may need a
@@ -142,8 +145,7 @@ impl Faults {
         if self.plan.has(Kind::StaleLeader) {
             self.keep_leaders_stale(world, now);
         }
-        // A kill would end a stale leader, or delay the next one.
-        if now >= self.next_kill && self.stale_leader.is_none() && self.kill_a_leader(world) {
+        if now >= self.next_kill && self.kill_a_leader(world) {
             self.next_kill = now + self.draw_ms(300..=self.plan.kill_every_max_ms);
         }
         if now >= self.next_fault {
@@ -249,17 +251,22 @@ impl Faults {
         }
     }
 
-    fn keep_leaders_stale(&mut self, world: &mut World, now: Duration) {
+    /// Meanwhile, it puts off the kills and most other faults.
+    fn keep_leaders_stale(&mut self, world: &World, now: Duration) {
         if let Some(over) = self.stale_leader.take_if(|stale| !stale.step(world)) {
             over.end(world);
-            self.next_stale_leader = now + self.draw_ms(STALE_LEADER_EVERY_MS);
         }
 
-        let is_due = self.stale_leader.is_none() && now >= self.next_stale_leader;
-        if is_due && world.lacking() == 0 && self.stopping.is_empty() {
+        if self.stale_leader.is_none() && now >= self.next_stale_leader {
+            self.next_stale_leader = now + self.draw_ms(STALE_LEADER_EVERY_MS);
             let user = world.shared.read_users.lock().choose(&mut self.rng).cloned();
             self.stale_leader =
-                user.and_then(|user| StaleLeader::begin(world, &user, &mut self.rng));
+                user.and_then(|user| StaleLeader::begin(world, user, &mut self.rng));
+        }
+
+        if self.stale_leader.is_some() || now + CALM >= self.next_stale_leader {
+            self.next_kill = self.next_kill.max(now + TICK);
+            self.next_fault = self.next_fault.max(now + TICK);
         }
     }
 

@@ -152,7 +152,7 @@ impl Plan {
             // their worlds.
             Kind::StateFault => self::rng(seed, "state faults").random_ratio(2, 3),
             Kind::LargePacketsLost => self::rng(seed, "large packets").random_ratio(2, 3),
-            Kind::StaleLeader => self::rng(seed, "stale leaders").random_ratio(2, 3),
+            Kind::StaleLeader => self::rng(seed, "stale leaders").random_ratio(1, 2),
             _ => rng.random_ratio(2, 3),
         });
         let mut plan = Self {

@@ -161,7 +161,8 @@ pub(crate) struct FrontArguments {
     backend_key: PathBuf,
 }
 
-/// Serves until it is killed.
+/// Serves until SIGINT. It then returns, so that a build for profile-guided optimisation writes its
+/// profile.
 pub(crate) async fn serve_front(arguments: &FrontArguments) -> Result<()> {
     runtime::die_with(arguments.parent)?;
     let tokens = front::tokens(&arguments.key_set).await?;
@@ -199,5 +200,8 @@ pub(crate) async fn serve_front(arguments: &FrontArguments) -> Result<()> {
         CertificateFiles { certificate: arguments.certificate.clone(), key: arguments.key.clone() };
     let acceptor = Arc::new(tls::listener(&files)?).into();
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port)).await?;
-    axum::serve(TlsListener::new(tcp, acceptor), router).await.context("the front has ended")
+    tokio::select! {
+        ended = axum::serve(TlsListener::new(tcp, acceptor), router) => ended.context("the front has ended"),
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    }
 }

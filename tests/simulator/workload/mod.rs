@@ -172,8 +172,6 @@ struct Clients {
     shared: Arc<Shared>,
     recorder: Recorder,
     nodes: HttpTransport,
-    /// The members to which these clients send no requests, besides those that all avoid.
-    skipped: Vec<NodeId>,
     /// The probes have connections of their own, which no earlier fault has left hanging.
     probing: HttpTransport,
     /// The large user's. A transport stands for one link, on which a request may wait minutes
@@ -202,7 +200,6 @@ pub(crate) async fn run(
         shared: Arc::clone(&shared),
         recorder,
         nodes: transport(),
-        skipped: Vec::new(),
         probing: transport(),
         uploading: transport(),
         policy: Arc::new(policy),
@@ -322,7 +319,7 @@ impl Clients {
     ) -> Result<Recorded> {
         let public = |id: &NodeId| format!("{}:{PUBLIC}", Host::Node(*id));
         let mut members = self.shared.members.lock().clone();
-        members.retain(|member| !self.shared.is_avoided(*member) && !self.skipped.contains(member));
+        members.retain(|member| !self.shared.is_avoided(*member));
         let mut endpoints: Vec<_> = members.iter().map(public).collect();
         endpoints.shuffle(rng);
         let mut config = self.config(&endpoints, caller.clone())?;

@@ -14,7 +14,7 @@ use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use serde::de::IgnoredAny;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Clients, call};
+use super::{Clients, call, caller_of};
 use crate::{keys::Publisher, network::Host, node::PUBLIC};
 
 /// Time between two rounds of reads, and between two writes, of the user in [`Focus`].
@@ -22,21 +22,21 @@ const ROUND: Duration = Duration::from_millis(40);
 /// Other users are read at one node in one of so many rounds.
 const READ_EVERY: u32 = 10;
 /// And they change in one of so many.
-const WRITE_EVERY: u32 = 25;
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const WRITE_EVERY: u32 = 50;
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A user who is read at every node and in every round, because the shard has a stale leader.
 pub(crate) struct Focus {
     user: UserId,
-    /// The nodes that cannot write.
-    stale_nodes: Vec<NodeId>,
+    /// A node that is not cut off with that leader.
+    writer: NodeId,
     /// Whether a write that began after the leader was cut off has been acknowledged.
     pub(crate) is_written: bool,
 }
 
 impl Focus {
-    pub(crate) fn new(user: UserId, stale_nodes: Vec<NodeId>) -> Self {
-        Self { user, stale_nodes, is_written: false }
+    pub(crate) fn new(user: UserId, writer: NodeId) -> Self {
+        Self { user, writer, is_written: false }
     }
 }
 
@@ -52,18 +52,22 @@ impl Clients {
         let mut rng = self.rng(&format!("rotate {user}"));
         while !self.is_ending() {
             sleep(ROUND).await;
-            let stale_nodes = self.stale_nodes(&user);
-            if stale_nodes.is_none() && !rng.random_ratio(1, WRITE_EVERY) {
+            let writer = self.writer_in_focus(&user);
+            if writer.is_none() && !rng.random_ratio(1, WRITE_EVERY) {
                 continue;
             }
 
             let rotation = owner.rotate()?;
-            let mut clients = self.clone();
-            clients.skipped = stale_nodes.clone().unwrap_or_default();
-            clients.write(owner, &mut rng, &rotation).await?;
-
-            if let Some(focus) = &mut *self.shared.focus.lock() {
-                focus.is_written |= focus.user == user && stale_nodes.is_some();
+            if let Some(node) = writer
+                && self
+                    .at(node, &caller_of(owner)?, &user)?
+                    .call::<IgnoredAny>(&rotation)
+                    .await
+                    .is_ok()
+            {
+                self.shared.focus.lock().iter_mut().for_each(|focus| focus.is_written = true);
+            } else {
+                self.write(owner, &mut rng, &rotation).await?;
             }
         }
         Ok(())
@@ -78,9 +82,7 @@ impl Clients {
         while !self.is_ending() {
             sleep(ROUND).await;
             for node in self.nodes_to_read(user, &mut rng) {
-                let endpoint = format!("{}:{PUBLIC}", Host::Node(node));
-                let public = self.only(endpoint, READ_TIMEOUT, &caller)?;
-                let public = Recorded::new(public, self.recorder.clone(), caller.clone());
+                let public = self.at(node, &caller, user)?;
                 let read = self.count_or_lookup(device, &mut rng);
                 reading.spawn(async move { drop(public.call::<IgnoredAny>(&read).await) });
             }
@@ -92,7 +94,7 @@ impl Clients {
 
     fn nodes_to_read(&self, user: &UserId, rng: &mut StdRng) -> Vec<NodeId> {
         let members = self.shared.members.lock().clone();
-        if self.stale_nodes(user).is_some() {
+        if self.writer_in_focus(user).is_some() {
             return members;
         }
         Vec::from_iter(members.choose(rng).copied().filter(|_| rng.random_ratio(1, READ_EVERY)))
@@ -107,8 +109,15 @@ impl Clients {
     }
 
     /// Returns `None` unless `user` is in focus.
-    fn stale_nodes(&self, user: &UserId) -> Option<Vec<NodeId>> {
+    fn writer_in_focus(&self, user: &UserId) -> Option<NodeId> {
         let focus = self.shared.focus.lock();
-        focus.as_ref().filter(|focus| focus.user == *user).map(|focus| focus.stale_nodes.clone())
+        focus.as_ref().filter(|focus| focus.user == *user).map(|focus| focus.writer)
+    }
+
+    /// Sends each call of `caller`, who has a token of `user`, only to `node`.
+    fn at(&self, node: NodeId, caller: &CallerId, user: &UserId) -> Result<Recorded> {
+        let endpoint = format!("{}:{PUBLIC}", Host::Node(node));
+        let public = self.only(endpoint, TIMEOUT, &CallerId::new(user.as_str())?)?;
+        Ok(Recorded::new(public, self.recorder.clone(), caller.clone()))
     }
 }

@@ -378,6 +378,23 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
+fn a_lookup_must_show_the_latest_installation() {
+    let look_up = |story: &mut Story, span, identity| {
+        let call = Call::Lookup { user: story.user.parse().unwrap() };
+        let devices = [(DeviceId(1), Digest([identity; 16]))].into();
+        story.call(span, "alice", call, |at| Outcome::LookedUp { at, devices });
+    };
+    let mut story = Story::new(&[1]);
+    let former = story.identity;
+    look_up(&mut story, (2, 3), former);
+    story.holds();
+
+    story.reinstall((4, 5), &[2]);
+    look_up(&mut story, (6, 7), former);
+    story.breaks(Linearizability, "the list of identity keys");
+}
+
+#[test]
 fn operations_of_one_entry_come_in_any_order() {
     let mut story = Story::new(&[]);
     story.fetch("d", (2, 20), &[Some(2)]);
