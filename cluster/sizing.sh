@@ -44,4 +44,4 @@ wait "${nodes[3]}" 2> /dev/null || true
 node 3
 timed restart ready 3
 "$program-bench" --endpoints http://127.0.0.1:13841,http://127.0.0.1:13842,http://127.0.0.1:13843 \
-  --data-mb "${DATA_MB:-100}" --workloads steady-state --runs 1
+  --data-mb "${DATA_MB:-100}" --profile backend --workloads steady-state --runs 1

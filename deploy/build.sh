@@ -11,6 +11,7 @@
 #             ONCEKEY_BIN must name a release build of `oncekey`.
 set -euo pipefail
 file=$(realpath "${1:?name the file to build}")
+[ -z "${RIVALS:-}" ] || ONCEKEY_BIN=$(realpath -e "${ONCEKEY_BIN:?name a release build of oncekey}")
 cd "$(dirname "$0")/.."
 
 host=$(rustc --print host-tuple)

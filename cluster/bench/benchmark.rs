@@ -62,11 +62,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         report.publications.push(publication);
 
         if name.ends_with(GROWN) {
-            report.counts.push(counts::measure(deployment, arguments).await?);
-            for &nodes in arguments.sizes() {
-                report.growth.push(growth::grow(deployment, nodes, arguments).await?);
-                report.counts.push(counts::measure(deployment, arguments).await?);
-            }
+            grow(deployment, arguments, &mut report).await?;
         }
     }
 
@@ -78,6 +74,22 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<Report> {
         report.audits.insert(deployment.name.clone(), deployment.finish().await?);
     }
     Ok(report)
+}
+
+/// Takes `oncekey` through its sizes, and counts before and after each step that adds nodes.
+async fn grow(oncekey: &mut Deployment, arguments: &Arguments, report: &mut Report) -> Result<()> {
+    let adds_nodes = arguments.sizes() != [NODES];
+    if adds_nodes {
+        report.counts.push(counts::measure(oncekey, arguments).await?);
+    }
+
+    for &nodes in arguments.sizes() {
+        report.growth.push(growth::grow(oncekey, nodes, arguments).await?);
+        if adds_nodes {
+            report.counts.push(counts::measure(oncekey, arguments).await?);
+        }
+    }
+    Ok(())
 }
 
 /// Fails if not even the keys fit. Logs and compactions need more, by a factor that depends on the

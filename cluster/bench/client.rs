@@ -97,10 +97,12 @@ impl Client {
     /// one, and the library three.
     pub(crate) async fn connect(&self) -> Result<()> {
         let member = self.population.random_member();
-        let Device::Library(device) = &member.device else { return self.receive(&member).await };
+        let Device::Library(device) = &member.device else {
+            return self.read_as_recipient(&member).await;
+        };
 
         let look_up = || self.call(device.lookup().with_header(&member.token));
-        try_join!(look_up(), look_up(), self.receive(&member)).map(drop)
+        try_join!(look_up(), look_up(), self.read_as_recipient(&member)).map(drop)
     }
 
     /// Becomes a device of `user` that has just woken up: drops its connections, and returns a new
@@ -179,7 +181,7 @@ impl Client {
 
     /// Makes the request of the `recipient` of a first message. Signal's apps count their keys. The
     /// library looks the sender up, for whom a random user stands.
-    pub(crate) async fn receive(&self, recipient: &Member) -> Result<()> {
+    pub(crate) async fn read_as_recipient(&self, recipient: &Member) -> Result<()> {
         let request = match &self.population.random_member().device {
             Device::Libsignal(_) => recipient.device.count().with_header(&recipient.token),
             Device::Library(sender) => sender.anonymous_lookup(),

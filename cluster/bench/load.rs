@@ -187,7 +187,7 @@ impl Worker {
             self.samples.fetches.push(self.schedule.sample(due));
 
             let began = self.schedule.started.elapsed();
-            self.client.receive(&contact.member).await?;
+            self.client.read_as_recipient(&contact.member).await?;
             self.samples.reads.push(self.schedule.sample(began));
 
             self.refill_if_due(contact).await?;
@@ -199,8 +199,12 @@ impl Worker {
         let Contact { member, number, earlier_refills, .. } = contact;
         // With few devices, the fetches could otherwise outrun the refills and empty a pool. That
         // of the library has enough keys for one refill to be late.
-        let may_be_late = u32::from(self.profile == Profile::Library);
-        member.refills.subscribe().wait_for(|done| done + may_be_late >= *earlier_refills).await?;
+        let late_refills_max = u32::from(self.profile == Profile::Library);
+        member
+            .refills
+            .subscribe()
+            .wait_for(|done| done + late_refills_max >= *earlier_refills)
+            .await?;
 
         let token = if self.schedule.plan.workload == Workload::NewConnections {
             &self.client.wake_up_as(&format!("bench-sender-{}-{number}", member.number))

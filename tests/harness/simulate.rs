@@ -57,6 +57,7 @@ pub const DIED_WITHOUT_STATE: &str = "died_without_state";
 /// The event that followers still ask a leader, although they have elected another.
 pub const STALE_LEADER: &str = "stale_leader";
 /// The event that a leader is replaced while a learner, or one of five voters, still follows it.
+/// Too few runs have such a cluster for a search to require it.
 pub const STALE_MINORITY: &str = "stale_minority";
 
 /// Events of a history that must have happened in some run.

@@ -6,10 +6,10 @@
 //!
 //! - **A minority** of the leader and one follower is cut off. That follower keeps its vote, but the
 //!   two are no quorum.
-//! - **A deserter** votes for a new leader and stores its entries. But it cannot dial that node, so
+//! - **A follower votes for a new leader** and stores its entries. But it cannot dial that node, so
 //!   it hears no claim to lead from it, and still sends its requests to the old leader. That one
 //!   cannot dial anybody, so no reply to a heartbeat tells it of the new vote. After a write, the
-//!   new leader is cut off, so that the deserter's replica stays behind.
+//!   new leader is cut off, so that the follower's replica stays behind.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::{
     world::World,
 };
 
-/// The longest wait for a write of the new leader, besides so many round trips.
+/// The longest wait for a write of the new leader is this plus [`ELECTION_ROUND_TRIPS`].
 const ELECTION_MAX: Duration = Duration::from_secs(2);
 const ELECTION_ROUND_TRIPS: u32 = 10;
 /// How long the reads go on after that write.
@@ -40,12 +40,12 @@ pub(crate) struct StaleLeader {
 
 #[derive(Clone, Copy)]
 enum Phase {
-    /// The deserters elect a new leader.
+    /// The followers elect a new leader.
     Electing,
     /// The majority has yet to acknowledge a write.
     Minority,
     /// This new leader has yet to acknowledge a write.
-    Deserted(NodeId),
+    Replaced(NodeId),
     Reading,
 }
 
@@ -78,13 +78,13 @@ impl StaleLeader {
         match self.phase {
             Phase::Electing => self.hide_successor(world),
             Phase::Minority if is_written => self.read(world, STALE_MINORITY),
-            Phase::Deserted(successor) if is_written => {
+            Phase::Replaced(successor) if is_written => {
                 self.add(world, LinkFault::Outage(Host::Node(successor)));
                 let is_held = |fault: &mut LinkFault| matches!(fault, LinkFault::Held(..));
                 self.faults.extract_if(.., is_held).for_each(|held| world.network.end(held));
                 self.read(world, STALE_LEADER);
             }
-            Phase::Minority | Phase::Deserted(_) | Phase::Reading => {}
+            Phase::Minority | Phase::Replaced(_) | Phase::Reading => {}
         }
         world.now() < self.until
     }
@@ -127,7 +127,7 @@ impl StaleLeader {
         self.add(world, LinkFault::Undiallable(Host::Node(successor)));
         self.add(world, LinkFault::Cut(Host::Node(self.leader), Host::Node(successor)));
         *world.shared.focus.lock() = Some(Focus::new(self.user.clone(), successor));
-        self.phase = Phase::Deserted(successor);
+        self.phase = Phase::Replaced(successor);
     }
 
     /// Gives the reads some time after the write, and notes the `event` in the history.

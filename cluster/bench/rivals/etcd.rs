@@ -165,9 +165,7 @@ impl Store for Etcd {
 
     async fn read(&self, device: &str, pools: Option<&[String; 2]>) -> Result<Found> {
         let mut reads = vec![first(device.to_owned(), String::new())];
-        reads.extend(
-            pools.into_iter().flatten().map(|pool| first(format!("{pool}/"), format!("{pool}0"))),
-        );
+        reads.extend(pools.into_iter().flatten().map(|pool| count_keys(pool)));
         let responses = self.transact(reads).await?;
 
         let mut ranges = responses.into_iter().filter_map(|response| response.range);
@@ -227,9 +225,18 @@ fn put(key: Vec<u8>, value: Vec<u8>) -> RequestOp {
 
 /// Reads the first key from `start` up to `end`. If that is empty, it reads only `start`.
 fn first(start: String, end: String) -> RequestOp {
-    let range =
-        RangeRequest { key: start.into(), range_end: end.into(), limit: 1, serializable: true };
+    let range = RangeRequest { limit: 1, ..range(start, end) };
     RequestOp { range: Some(range), ..RequestOp::default() }
+}
+
+fn count_keys(pool: &str) -> RequestOp {
+    let range = RangeRequest { count_only: true, ..range(format!("{pool}/"), format!("{pool}0")) };
+    RequestOp { range: Some(range), ..RequestOp::default() }
+}
+
+fn range(start: String, end: String) -> RangeRequest {
+    let (key, range_end) = (start.into(), end.into());
+    RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() }
 }
 
 fn endpoint(port: u16) -> Result<Endpoint> {
@@ -257,6 +264,8 @@ struct RangeRequest {
     limit: i64,
     #[prost(bool, tag = "7")]
     serializable: bool,
+    #[prost(bool, tag = "9")]
+    count_only: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -271,7 +280,6 @@ struct KeyValue {
 struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
     kvs: Vec<KeyValue>,
-    /// It includes the keys beyond the limit.
     #[prost(int64, tag = "4")]
     count: i64,
 }

@@ -48,7 +48,7 @@ pub(crate) enum Rival {
     /// A primary and two standbys, one of which must have the change on disk. Each has 512 MB of
     /// shared buffers, while a node has at most 256 MiB of cache. Checkpoints are up to 30 minutes
     /// apart, and one is forced only after publishing, so the CPU time and the writes of a workload
-    /// lack most of their cost.
+    /// lack most of their cost. Each key is a row, and a count is a count(*) of these.
     #[cfg(feature = "rivals")]
     Postgres,
     /// A primary and two replicas, one of which must have received the change (WAIT 1). Each syncs

@@ -126,8 +126,9 @@ fn the_nodes_and_another_store_get_the_same_work_and_lose_no_key() {
 fn the_pools_of_a_backend_are_replaced_and_no_key_is_withheld() {
     let dir = tempfile::tempdir().expect("a folder");
     let json = dir.path().join("bench.json");
-    let mut bench = bench(&json);
-    bench.args(["--rivals", "memory", "--workloads", "steady-state", "--duration-ms", "4000"]);
+    let mut bench = crate::program();
+    bench.args(["--data-mb", "1", "--clients", "8", "--runs", "1", "--duration-ms", "4000"]);
+    bench.args(["--rivals", "memory", "--workloads", "steady-state", "--json"]).arg(&json);
     let (report, said) = measured(bench, &json);
 
     for figure in ["/steps/0/median/read/p50_ms", "/steps/1/median/upload/p50_ms"] {
@@ -167,11 +168,12 @@ fn a_cluster_grows_under_load() {
     assert!(number(&report, "/growth/0/fetch/max_ms") > 0.0);
     assert_eq!(report["steps"][1]["server"], "oncekey-grown");
 
-    // At any size, a fetch needs at most one entry, and each of its three replicas one sync.
+    // At any size, a fetch needs at most one entry, and each of its three replicas one sync. A log
+    // that then stays idle syncs once more.
     for size in ["/counts/0", "/counts/1"] {
         let count = |name| number(&report, &format!("{size}/{name}"));
         assert!((0.1..1.2).contains(&count("entries")), "{report:#}");
-        assert!((0.1..3.6).contains(&count("syncs")), "{report:#}");
+        assert!((0.1..7.2).contains(&count("syncs")), "{report:#}");
         assert!(count("idle_requests") > 0.0, "{report:#}");
     }
 }

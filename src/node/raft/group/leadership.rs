@@ -17,10 +17,10 @@
 //! leader's vote after the read began, and a vote never goes back. So no later leader had been
 //! elected by then, and this leader has committed every write that was acknowledged before.
 //!
-//! The leader must also have committed an entry of its own. Only then does its commit index cover
-//! the writes of earlier leaders, and no earlier leader's voter sets can still elect anybody. Its
-//! own latest voter sets are then at most one step of joint consensus from the committed ones, so
-//! their quorums overlap.
+//! The leader must also have committed an entry in its own term. Until then, its commit index may
+//! miss writes of earlier leaders, and it may not know the current voters. Afterwards, any candidate
+//! uses voter sets whose quorums overlap with this leader's, because the membership changes by one
+//! step of joint consensus at a time.
 //!
 //! Neither vote may come from openraft's metrics, which can lag behind a vote that was granted. The
 //! follower's comes from its log store, which has a vote before anybody learns of it. The leader's

@@ -323,7 +323,7 @@ const SHARDS: &[Metric] = &[
     counter(
         "oncekey_peer_requests_total",
         &["request"],
-        "Requests from other nodes. Their names may change with the version.",
+        "Requests from other nodes. Their types may change between versions.",
         |scrape, out| out.counters(scrape.app.node.peer_requests()),
     ),
     gauge(
