@@ -239,7 +239,9 @@ impl FromStr for Variant {
     fn from_str(text: &str) -> Result<Self> {
         let mut words = text.split_whitespace();
         let name = words.next().filter(|name| !name.contains('='));
-        let name = name.context("a variant must begin with its name")?.to_owned();
+        let name = name
+            .context("a variant must begin with its name, as in 'old ONCEKEY_BIN=./old'")?
+            .to_owned();
 
         let variables = words.map(|word| {
             let (variable, value) = word.split_once('=').context("expected VARIABLE=VALUE")?;

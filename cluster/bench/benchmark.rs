@@ -8,6 +8,7 @@ use oncekey_admin::{
     backend_key,
     issuer::{Claims, Issuer, KEY_FILE},
 };
+use oncekey_api::header::BACKEND_KEY_PREFIX;
 use oncekey_cli::{input::tls, output};
 use oncekey_local::{Builder, Certs, Cluster, Regions, binary, continents};
 use oncekey_types::{NodeId, plural};
@@ -276,11 +277,8 @@ fn credentials(
     key: Option<&Path>,
 ) -> Result<Arc<Credentials>> {
     if arguments.profile == Profile::Backend {
-        let read = |file: &Path| {
-            fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
-        };
-        let key = key.map(read).transpose()?;
-        return Ok(Arc::new(Credentials::of_backend(tls(ca)?, key.as_deref().map(str::trim))));
+        let key = key.map(read_backend_key).transpose()?;
+        return Ok(Arc::new(Credentials::of_backend(tls(ca)?, key.as_deref())));
     }
 
     let claims = Claims {
@@ -291,4 +289,19 @@ fn credentials(
     };
     let issuer = key.map(Issuer::open).transpose()?;
     Ok(Arc::new(Credentials::new(tls(ca)?, issuer.map(|issuer| (issuer, claims)))))
+}
+
+fn read_backend_key(file: &Path) -> Result<String> {
+    // The errors name the file, so that name must not be a key.
+    let name = file.to_string_lossy();
+    ensure!(
+        !name.starts_with(BACKEND_KEY_PREFIX),
+        "--backend-key takes a file, not the key itself"
+    );
+
+    let text = fs::read_to_string(file).with_context(|| format!("cannot read {name}"))?;
+    let key = text.trim();
+    let is_key = key.starts_with(BACKEND_KEY_PREFIX) && !key.contains(char::is_whitespace);
+    ensure!(is_key, "{name} must contain only a backend key, as from `oncekey token backend`");
+    Ok(key.to_owned())
 }

@@ -115,10 +115,15 @@ impl Client {
     /// Publishes the device with this `number`, and adds it to the population.
     pub(crate) async fn publish(&self, number: u32) -> Result<()> {
         let member = self.population.new_member(number, &self.target.credentials)?;
-        self.register(&member).await.context(
-            "cannot register a device. Nodes that are not open need --backend-key or --token-key, \
-             and the library's devices need this address in http.exempt_addresses",
-        )?;
+        self.register(&member).await.map_err(|error| {
+            let advice = match error.downcast_ref() {
+                Some(AttemptFailure::Problem(problem)) if problem.code == Code::TokenMissing => {
+                    "; pass --backend-key, or --token-key for --profile library"
+                }
+                _ => "",
+            };
+            error.context(format!("cannot register a device{advice}"))
+        })?;
 
         let requests = match &member.device {
             Device::Libsignal(device) => vec![device.upload(0)?],

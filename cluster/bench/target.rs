@@ -108,9 +108,9 @@ impl Target {
     pub(crate) async fn open(&self, endpoint: usize) -> Result<Connection, AttemptFailure> {
         let Endpoint { uri, unreachable_warning } = &self.endpoints[endpoint];
         let connector = Connector::with_tls(self.credentials.tls.clone()).anonymous();
-        Connection::open(connector, uri.clone()).await.inspect_err(|_| {
+        Connection::open(connector, uri.clone()).await.inspect_err(|error| {
             unreachable_warning.call_once(|| {
-                output::warn(format_args!("cannot connect to {uri}; trying the other endpoints"));
+                output::warn(format_args!("cannot connect to {uri}, retrying: {error}"));
             });
         })
     }
