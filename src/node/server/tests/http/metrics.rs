@@ -63,7 +63,8 @@ async fn every_metric_is_documented_and_counts() {
         let others = [
             "oncekey_backend_",
             "oncekey_certificate_",
-            "oncekey_peer_",
+            "oncekey_peer_relays",
+            "oncekey_peer_round_trip_seconds",
             "oncekey_shard_replica_lag_entries",
         ];
         if others.iter().any(|other| name.starts_with(other)) {

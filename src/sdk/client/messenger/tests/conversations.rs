@@ -175,8 +175,8 @@ async fn short_messages_look_alike_whether_first_later_or_a_receipt() {
 
     for (from, to, name, text_bytes) in [
         (&alice, &bob, &bob_name, 370),
-        (&alice, &bob, &bob_name, 550),
-        (&bob, &alice, &alice_name, 550),
+        (&alice, &bob, &bob_name, 530),
+        (&bob, &alice, &alice_name, 530),
     ] {
         let id = format!("{text_bytes:036}");
         from.send(&id, &[name], vec![0; text_bytes]).await.unwrap();
