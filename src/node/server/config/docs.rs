@@ -1,6 +1,6 @@
 //! Generates `docs/reference/settings.md` from the declarations of the settings.
 
-use super::{schema::Key, settings::documented_sections};
+use super::{schema::Key, settings::Settings};
 
 const INTRODUCTION: &str = "\
 <!-- Generated from src/node/server/config/settings.rs, which says how to regenerate it. -->
@@ -45,7 +45,7 @@ fn markdown(help: &[&str]) -> String {
 
 fn page() -> String {
     let mut page = INTRODUCTION.to_owned();
-    for section in documented_sections() {
+    for section in Settings::sections() {
         page += &format!("\n## `[{}]`\n\n", section.name);
         if !section.help.is_empty() {
             page += &format!("{}\n\n", markdown(section.help));

@@ -9,7 +9,6 @@
 //!
 //! - Check its range, and any rules that involve other keys, where [`Config`](super::Config) reads
 //!   it.
-//! - List it in `TEST_KEYS` if only tests need it.
 //! - Exempt it in `shared.rs` if it may differ between nodes. Otherwise nodes compare its value, or
 //!   the content of the file if the key's name ends in `_file`.
 //! - If it is a limit that the state machine applies, also add it to the state machine's `Policy`,
@@ -128,7 +127,7 @@ settings! {
 
     /// This section must be the same on all nodes.
     raft: struct RaftSettings {
-        /// Heartbeat interval between nodes.
+        /// Heartbeat interval between nodes. Keep it well below raft.node_timeout_ms.
         heartbeat_ms: u64 = 50,
         /// How long a node may be unresponsive before it counts as down and other nodes take over
         /// the leadership of its shards. Must be at least 200. Nodes add their measured round-trip
@@ -308,32 +307,11 @@ settings! {
     }
 }
 
-/// The keys with which tests change a node's timing. They work like all others, but the example
-/// file and the reference leave them out.
-const TEST_KEYS: [&str; 7] = [
-    "tls.reload_interval_ms",
-    "raft.heartbeat_ms",
-    "raft.log_entries_max",
-    "policy.retry_window_ms",
-    "policy.signed_prekey_due_ms",
-    "http.fetch_timeout_ms",
-    "http.write_timeout_ms",
-];
-
-/// Returns the sections with the keys that are meant for operators.
-pub(super) fn documented_sections() -> Vec<Section> {
-    let mut sections = Settings::sections();
-    for section in &mut sections {
-        section.keys.retain(|key| !TEST_KEYS.contains(&key.path));
-    }
-    sections
-}
-
 /// Returns a configuration file in which each key is explained, and commented out with its default.
 pub fn example() -> String {
     let head = "# The settings of an Oncekey node. Commented keys show their defaults. Environment\n\
                 # variables override this file: ONCEKEY_NODE_ID overrides id in [node].\n";
-    documented_sections()
+    Settings::sections()
         .iter()
         .fold(head.to_owned(), |text, section| text + "\n" + &section.to_example())
 }
