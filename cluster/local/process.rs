@@ -6,6 +6,7 @@
 //! end early. Ctrl-C does not reach the child, because it has its own process group.
 
 use std::{
+    env,
     fs::{self, File, OpenOptions},
     io::{Read, Seek, SeekFrom},
     os::unix::process::{CommandExt, ExitStatusExt},
@@ -21,6 +22,17 @@ use crate::wait::{self, Seen};
 
 /// How many bytes [`log_tail`] reads from the end of a log.
 const TAIL_MAX_BYTES: u64 = 64 * 1024;
+
+/// The prefixes of the variables that say which node a process is, and where it finds the others.
+/// They would override the file of every node with the same value, so a node does not inherit them.
+const NODE_VARIABLES: [&str; 6] = [
+    "ONCEKEY_NODE_",
+    "ONCEKEY_LISTEN_",
+    "ONCEKEY_ADVERTISE_",
+    "ONCEKEY_CLUSTER_NAME",
+    "ONCEKEY_CLUSTER_JOIN",
+    "ONCEKEY_CLUSTER_STARTS_FROM",
+];
 
 /// Everything that is needed to start a node.
 #[derive(Clone, Debug)]
@@ -52,6 +64,12 @@ impl Process {
                 command
             }
         };
+
+        for (name, _) in env::vars_os() {
+            if NODE_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+                command.env_remove(name);
+            }
+        }
 
         command
             .arg("serve")
