@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use oncekey_state_machine::{
     SignedPreKeyAge,
-    outcome::{Bundle, OneTimePreKeyResult, Outcome},
+    outcome::{Bundle, OneTimePreKeyResult, Outcome, Refusal},
 };
 use oncekey_storage::metrics::{Counter, Histogram, MICROSECONDS};
 use oncekey_types::PreKeyKind;
@@ -131,15 +131,23 @@ impl ShardMetrics {
         }
 
         for outcome in outcomes {
-            let Outcome::Fetched(fetched) = outcome else { continue };
-            if fetched.repeated {
-                self.repeated.increment();
-                continue;
-            }
+            self.count_outcome(outcome);
+        }
+    }
 
-            for bundle in &fetched.bundles {
-                self.count_prekeys(bundle);
+    fn count_outcome(&self, outcome: &Outcome) {
+        match outcome {
+            Outcome::Fetched(fetched) if fetched.repeated => self.repeated.increment(),
+            Outcome::Fetched(fetched) => {
+                for bundle in &fetched.bundles {
+                    self.count_prekeys(bundle);
+                }
             }
+            // A caller who requires a one-time prekey gets a refusal in place of the bundle.
+            Outcome::Refused(Refusal::OneTimePreKeyRequired { kind, withheld: true, .. }) => {
+                self.one_time_prekeys[position(*kind)].withheld.increment();
+            }
+            _ => {}
         }
     }
 
@@ -172,6 +180,18 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn a_withheld_key_counts_even_if_its_fetch_is_refused() {
+        let metrics = ShardMetrics::new(Arc::new(NodeMetrics::new()));
+        let kind = PreKeyKind::MlKem1024;
+        let refused = |withheld| {
+            Outcome::Refused(Refusal::OneTimePreKeyRequired { device: DeviceId(1), kind, withheld })
+        };
+
+        metrics.applied(&[refused(true), refused(false)], &[]);
+        assert_eq!(metrics.one_time_prekeys[position(kind)].withheld.total(), 1);
+    }
 
     #[test]
     fn the_empty_pool_of_an_abandoned_device_does_not_count_as_exhausted() {
