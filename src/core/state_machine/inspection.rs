@@ -1,7 +1,9 @@
 //! What a shard reports about a user for support staff: everything that decides what a fetch would
 //! get, but no keys.
 
-use oncekey_types::{CallerId, DeviceId, Epoch, PreKeyKind, TimestampMs, UnixSeconds, UserId};
+use oncekey_types::{
+    CallerId, DeviceId, Epoch, PreKeyKind, TimestampMs, UnixSeconds, UserId, key::IdentityKind,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -68,6 +70,7 @@ pub struct Allowance {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InspectedDevice {
     pub device: DeviceId,
+    pub identity_kind: IdentityKind,
     /// Whether the device signs its requests. Otherwise it uses tokens.
     pub signs: bool,
     /// Whether the device list has its keys, or the user has no list.

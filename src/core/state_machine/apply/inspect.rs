@@ -76,6 +76,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         Ok(InspectedDevice {
             device: entry.device,
+            identity_kind: record.info.identity_key.kind,
             signs: record.signs(),
             is_listed: entry.is_listed,
             last_active: entry.last_active,

@@ -34,6 +34,8 @@ const OF_SENDERS: [&str; 6] = [
 /// What the findings depend on, besides the diagnosis itself.
 #[derive(Default)]
 pub(super) struct Context {
+    /// Whether a device has keys in the format of our client library, and signs its requests.
+    pub(super) has_library_device: bool,
     /// The device ids on the device list.
     pub(super) listed_devices: Vec<DeviceId>,
     pub(super) account_key_reset: Option<AccountKeyReset>,
@@ -170,9 +172,9 @@ impl FindingsBuilder<'_> {
             self.add(Error, NO_DEVICES, detail);
         }
 
-        if device_list_seq.is_none() && devices.iter().any(|device| device.signs) {
+        if device_list_seq.is_none() && self.context.has_library_device {
             let detail = "there is no device list, so apps that use the client library treat the \
-                          user as unknown; apps that use libsignal or MLS need none";
+                          user as unknown";
             self.add(Warning, NO_DEVICE_LIST, detail);
         }
 

@@ -25,7 +25,7 @@ use oncekey_state_machine::{
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{Agreement, COSIGNATURE_AGE_MAX, Note, label_of};
-use oncekey_types::{CallerId, ShardId, TimestampMs, UserId};
+use oncekey_types::{CallerId, ShardId, TimestampMs, UserId, key::IdentityKind};
 
 use self::findings::Context;
 use crate::{
@@ -98,7 +98,14 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
         },
     };
 
+    // Devices of libsignal and MLS may sign their requests too, but they need no device list.
+    let may_use_library = |device: &InspectedDevice| {
+        device.signs
+            && device.identity_kind == IdentityKind::Ed25519
+            && device.signed_prekey.is_some()
+    };
     let context = Context {
+        has_library_device: account.devices.iter().any(may_use_library),
         listed_devices: account.listed_devices.clone(),
         account_key_reset: account.account_key_reset,
         was_reset: account.list.resets > 0,

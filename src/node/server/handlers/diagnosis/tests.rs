@@ -58,6 +58,7 @@ impl Case {
         let context = Context {
             signed_prekey_due: Duration::from_secs(100),
             requires_signatures: true,
+            has_library_device: true,
             ..Context::default()
         };
         Self { diagnosis, context }
