@@ -22,8 +22,11 @@ const TWICE_X: f64 = 680.0;
 const LATENCY_X: f64 = 782.0;
 /// The length of the longest bar.
 const BAR_WIDTH: f64 = 100.0;
+/// The time of the longest bar. A longer one is cut short, so that the others stay readable.
+const BAR_MAX_S: f64 = 35.0;
 
 const RIVAL: &str = "#9aa4af";
+const GAP: &str = "#fff";
 const RED: &str = "#cf222e";
 const STRONG: &str = r#"font-weight="600""#;
 
@@ -36,7 +39,7 @@ pub(super) fn svg(regions: &Regions, outcomes: &[Outcome]) -> Result<String, fmt
     let bars = systems.iter().flat_map(|summary| {
         Fault::value_variants().iter().filter_map(|&fault| summary.only(fault).without_keys())
     });
-    let scale = BAR_WIDTH / bars.map(|seconds| seconds.median).fold(1.0, f64::max);
+    let scale = BAR_WIDTH / bars.map(|seconds| seconds.median).fold(1.0, f64::max).min(BAR_MAX_S);
 
     let mut top = TOP;
     for product in systems.chunk_by(|a, b| a.system.name() == b.system.name()) {
@@ -48,8 +51,8 @@ pub(super) fn svg(regions: &Regions, outcomes: &[Outcome]) -> Result<String, fmt
         }
     }
 
-    let note = "Bars show the median; the longest run is in brackets. PostgreSQL runs under \
-                Patroni, and Redis with Sentinel.";
+    let note = "Bars show the median, and one with a gap is cut short; the longest run is in \
+                brackets. PostgreSQL runs under Patroni, and Redis with Sentinel.";
     svg.rect((MARGIN, bottom), (WIDTH - 2.0 * MARGIN, 1.0), LINE)?;
     svg.text((MARGIN, bottom + 22.0), FAINT, "", note)?;
     Ok(svg.finish())
@@ -83,8 +86,11 @@ fn row(svg: &mut Svg, y: f64, regions: &Regions, summary: &Summary<'_>, scale: f
     let colour = if summary.system == System::Oncekey { BAR } else { RIVAL };
     for (&fault, x) in Fault::value_variants().iter().zip(FAULTS_X) {
         let Some(seconds) = summary.only(fault).without_keys() else { continue };
-        let width = seconds.median * scale;
+        let width = seconds.median.min(BAR_MAX_S) * scale;
         svg.rect((x, y - 11.0), (width, 14.0), colour)?;
+        if seconds.median > BAR_MAX_S {
+            svg.rect((x + width - 14.0, y - 11.0), (4.0, 14.0), GAP)?;
+        }
         svg.text((x + width + 6.0, y), INK, "", &seconds.to_string())?;
     }
 
