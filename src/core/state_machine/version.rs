@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// - A new rule applies only if the version in the shard's meta record has reached the constant.
 ///   The rules of the version `TEST` are examples.
 /// - A handler sends a new command only if the node's status shows that version as active. A
-///   forwarded write carries the active version to the leader, so the entry has at least that
+///   forwarded command carries the active version to the leader, so the entry has at least that
 ///   version even if the leader had not heard of it.
 /// - No record, entry or snapshot gets a new encoding before that version, because a node may still
 ///   be downgraded.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use oncekey_state_machine::{
-    Ownership,
+    ClusterVersion, Ownership,
     command::{Caller, Command, Fetch, Ingest, RawRecord},
     outcome::{Outcome, Refusal},
     query::Query,
@@ -133,7 +133,7 @@ impl Format {
 }
 
 const IDENTITY: &[u8] = br#"{
-  "version": 9,
+  "version": 10,
   "cluster": "oncekey",
   "node": 1,
   "incarnation": 11400714819323198485,
@@ -143,7 +143,7 @@ const IDENTITY: &[u8] = br#"{
   "excluded": null,
   "initial_members": null,
   "pinned_version": 1,
-  "checksum": 189358768
+  "checksum": 974293960
 }"#;
 
 fn stored(record: &impl Serialize) -> Option<Vec<u8>> {
@@ -186,6 +186,7 @@ fn requests() -> Vec<Vec<u8>> {
         request(ForwardCommands {
             shard: GROUP,
             commands: vec![command, ingest()],
+            version: ClusterVersion::FIRST,
             traces: Vec::new(),
             timeout: std::time::Duration::from_secs(2),
         }),
@@ -244,7 +245,6 @@ fn hello(purpose: Purpose) -> Hello {
 fn node_info() -> NodeInfo {
     NodeInfo {
         location: Location { region: "eu".to_owned(), zone: "a".to_owned() },
-        protocols: Protocols::default(),
         program: "1.0.0".to_owned(),
         versions: Default::default(),
     }

@@ -33,7 +33,10 @@ const FILE: &str = "identity.json";
 
 /// Version of the file and of the whole data folder. A program that finds another version does not
 /// start. Never reuse a number.
-const VERSION: u32 = 9;
+///
+/// A new field needs a new version, because the checksum covers the fields that this program knows.
+/// Write it only together with a higher `pinned_version`, or a node could not be downgraded.
+const VERSION: u32 = 10;
 
 /// Why a node cannot start with a data folder.
 #[derive(Debug, thiserror::Error)]

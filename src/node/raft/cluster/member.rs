@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::version::NodeVersions;
 
 /// The addresses of a node.
+///
+/// This type is in the middle of greetings, Raft memberships, the cluster's state and the identity
+/// file. So it cannot gain a field; put a new one into `NodeInfo`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
     /// Address for other nodes, `host:port`.
@@ -50,8 +53,6 @@ pub(crate) struct Announcement {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
     pub(crate) location: Location,
-    /// The versions of the peer protocol that the node speaks.
-    pub(crate) protocols: Protocols,
     /// The release that the node runs.
     pub(crate) program: String,
     pub(crate) versions: NodeVersions,
@@ -76,8 +77,8 @@ pub struct Location {
 /// Versions of the peer protocol that a node speaks. Never reuse a number.
 ///
 /// Two nodes connect if their ranges overlap, so that a cluster can be upgraded node by node. A
-/// release that only adds requests can raise `newest` and leave `oldest`. It must then send the new
-/// requests only to nodes that understand them, which the transport does not check.
+/// release raises `oldest` when it stops speaking to an earlier one. A new request or an appended
+/// field needs no new number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Protocols {
     /// This field comes first in every greeting, in all versions.
@@ -95,7 +96,7 @@ impl Protocols {
 
 impl Default for Protocols {
     fn default() -> Self {
-        Self { newest: 12, oldest: 12 }
+        Self { newest: 13, oldest: 13 }
     }
 }
 

@@ -20,6 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use oncekey_state_machine::{
+    ClusterVersion,
     codec::{self, entry::Commands},
     command::Command,
     outcome::Outcome,
@@ -50,6 +51,9 @@ const INLINE_MAX_BYTES: usize = 256 * 1024;
 pub(crate) struct ForwardCommands {
     pub(crate) shard: ShardId,
     pub(crate) commands: Vec<Command>,
+    /// The cluster version that is active at the sender. The leader proposes the commands under at
+    /// least this version, even if it has not yet heard of the upgrade.
+    pub(crate) version: ClusterVersion,
     /// The trace contexts of the commands that are traced.
     pub(crate) traces: Vec<TraceContext>,
     /// How long the most patient caller waits. The leader does not propose the commands later.
@@ -132,6 +136,7 @@ struct QueuedCommand {
     /// A single command. [`Commands`] knows its encoded size, which decides whether it fits into a
     /// frame.
     command: Commands,
+    version: ClusterVersion,
     trace: Option<TraceContext>,
     reply: oneshot::Sender<ForwardResult>,
 }
@@ -144,11 +149,13 @@ impl Forwarder {
         Self { queue, pending: Arc::default() }
     }
 
-    /// Sends `command` to `leader` and waits for its outcome.
+    /// Sends `command` to `leader`, which proposes it under at least this cluster `version`, and
+    /// waits for its outcome.
     pub(crate) async fn submit(
         &self,
         leader: NodeId,
         command: Box<Command>,
+        version: ClusterVersion,
         trace: Option<TraceContext>,
         timeout: Duration,
     ) -> ForwardResult {
@@ -162,7 +169,8 @@ impl Forwarder {
         }
 
         let (reply, outcome) = oneshot::channel();
-        if self.queue.send(QueuedCommand { leader, timeout, command, trace, reply }).is_err() {
+        let queued = QueuedCommand { leader, timeout, command, version, trace, reply };
+        if self.queue.send(queued).is_err() {
             return Err(LeaderError::Unknown);
         }
         outcome.await.unwrap_or(Err(LeaderError::Unknown))
@@ -218,7 +226,9 @@ async fn run(
 
         let traces = queued.iter().filter_map(|waiting| waiting.trace).collect();
         let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
-        let request = ForwardCommands { shard, commands: commands.into_vec(), traces, timeout };
+        let version = queued.iter().map(|waiting| waiting.version).max().unwrap_or_default();
+        let commands = commands.into_vec();
+        let request = ForwardCommands { shard, commands, version, traces, timeout };
         tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), queued));
     }
 }

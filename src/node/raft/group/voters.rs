@@ -76,7 +76,8 @@ pub(crate) enum ChangeFailure {
     },
     /// The leader tried and failed.
     Other(String),
-    /// The leader did not reply. This variant is never sent to another node.
+    /// The leader did not reply. This variant is never sent to another node, and has no number in
+    /// the encoding, so it must stay the last.
     #[serde(skip)]
     NoReply(String),
 }

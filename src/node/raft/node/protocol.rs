@@ -98,6 +98,7 @@ requests! {
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardWrite => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<Answer, LeaderError>,
+    17: Data, GetReadIndex => Result<LogIndex, LeaderError>,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Control, Heartbeat => AppendResponse,
@@ -108,5 +109,4 @@ requests! {
     25: Data, OpenBackup => OpenedBackup,
     26: Data, GetChecksum => ChecksumReply,
     27: Data, Check => CheckProgress,
-    28: Data, GetReadIndex => Result<LogIndex, LeaderError>,
 }

@@ -247,17 +247,17 @@ impl Node {
         command: Box<Command>,
         timeout: Duration,
     ) -> Result<(Outcome, LogIndex), LeaderError> {
+        let version = self.inner.groups.membership.state().version.active;
         let send = async |trace| {
             // Fetches are small and frequent, so the forwarder sends several in one frame.
             if matches!(*command, Command::Fetch(_)) {
-                return shard.forwarder.submit(leader, command, trace, timeout).await;
+                return shard.forwarder.submit(leader, command, version, trace, timeout).await;
             }
 
             // Check the size before sending. If the command did not fit into a frame, the call
             // would fail, and a failed call counts as an unknown outcome.
             entry::check_size(&command)?;
 
-            let version = self.inner.groups.membership.state().version.active;
             let write = ForwardWrite { shard: shard.id(), command, version, trace, timeout };
             // Boxed to keep the future of a fetch small.
             Box::pin(self.inner.groups.pool.call(leader, write, timeout)).await?

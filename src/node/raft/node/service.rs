@@ -312,9 +312,11 @@ impl Started {
     /// not lead, it does not forward them again: the sender retries.
     async fn submit(
         self: Arc<Self>,
-        ForwardCommands { shard, commands, traces, timeout }: ForwardCommands,
+        ForwardCommands { shard, commands, version, traces, timeout }: ForwardCommands,
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
+        shard.batcher.raise_version(version);
+
         let reply = time::timeout(timeout, shard.batcher.submit_all(commands, traces)).await;
         Ok(match reply.unwrap_or(Err(LeaderError::Unknown)) {
             Ok((outcomes, index)) => {

@@ -234,13 +234,14 @@ impl<'a> Mover<'a> {
     /// Has the target's leader commit one part.
     async fn ingest(&self, part: Arc<Ingest>) -> Result<Outcome, BoxError> {
         let target = self.target;
+        let version = self.growth.groups.membership.state().version.active;
         let command = &|| Command::Ingest(Box::new(Ingest::clone(&part)));
         let attempt = move |leader: NodeId, left: Duration| async move {
             loop {
                 let result = if leader == target.group.me {
                     target.batcher.submit(command(), None).await
                 } else {
-                    target.forwarder.submit(leader, Box::new(command()), None, left).await
+                    target.forwarder.submit(leader, Box::new(command()), version, None, left).await
                 };
                 match result {
                     // Nobody serves the released users until this part is committed, so keep trying

@@ -202,7 +202,6 @@ async fn listen(config: &NodeConfig) -> Result<(Box<dyn Listener>, SocketAddr), 
 fn node_info(config: &NodeConfig, identity: &Identity) -> NodeInfo {
     NodeInfo {
         location: config.location.clone(),
-        protocols: config.protocols,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         versions: NodeVersions {
             supported: config.supported_version,

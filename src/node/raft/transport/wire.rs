@@ -6,7 +6,8 @@
 //! sends requests, and gets a reply to each, in any order. `node::protocol` lists them.
 //!
 //! Two nodes use the newest version of the protocol that both speak, and refuse each other if there
-//! is none.
+//! is none. Most changes need no new version: a node refuses a request that it does not know, and
+//! ignores the bytes after the last field of a message. CONTRIBUTING.md says how to use both.
 
 use bincode::error::DecodeError;
 use bytes::Bytes;
@@ -172,11 +173,9 @@ pub(crate) fn reply_frame(head: &ReplyHead, reply: &[u8]) -> Vec<u8> {
     frame
 }
 
+/// Decodes a message, and ignores the fields that a later release has appended to it.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    match take(bytes)? {
-        (message, used) if used == bytes.len() => Ok(message),
-        _ => Err(DecodeError::Other("bytes follow the message")),
-    }
+    Ok(take(bytes)?.0)
 }
 
 /// The head of `frame`, and what follows it.
@@ -188,7 +187,7 @@ pub(crate) fn split_head<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes
 /// Decodes only the protocol versions at the start of a greeting. That works even if the rest has a
 /// format that this program does not know.
 pub(crate) fn protocols_of(hello: &[u8]) -> Result<Protocols, DecodeError> {
-    Ok(take(hello)?.0)
+    decode(hello)
 }
 
 /// The first value of `bytes`, and its length.
@@ -242,6 +241,12 @@ mod tests {
         assert!(decode::<Vec<u64>>(&reply).unwrap() == numbers);
         numbers.push(0);
         assert!(encode(&numbers).is_err());
+    }
+
+    #[test]
+    fn a_field_that_a_later_release_appends_is_ignored() {
+        let later = encode(&Ok::<_, String>((NodeId(7), "a new field"))).unwrap();
+        assert_eq!(decode::<Result<NodeId, String>>(&later).unwrap(), Ok(NodeId(7)));
     }
 
     #[test]

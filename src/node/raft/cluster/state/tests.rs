@@ -3,14 +3,13 @@ use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 
 use super::*;
-use crate::cluster::member::{Location, Protocols};
+use crate::cluster::member::Location;
 
 /// Nodes with odd ids are in one region, the others in another.
 fn node_info(node: u64) -> NodeInfo {
     let region = if node % 2 == 1 { "eu" } else { "us" };
     NodeInfo {
         location: Location { region: region.to_owned(), zone: String::new() },
-        protocols: Protocols::default(),
         program: "1.0.0".to_owned(),
         versions: Default::default(),
     }

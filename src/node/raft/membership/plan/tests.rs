@@ -7,18 +7,13 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::{
-    member::{Incarnation, Location, Member, NodeInfo, Protocols},
+    member::{Incarnation, Location, Member, NodeInfo},
     state::{Cluster, ClusterCommand, MemberRecord, MemberState, apply},
 };
 
 fn node(member_state: MemberState, region: &str, zone: &str) -> MemberRecord {
     let location = Location { region: region.to_owned(), zone: zone.to_owned() };
-    let info = NodeInfo {
-        location,
-        protocols: Protocols::default(),
-        program: String::new(),
-        versions: Default::default(),
-    };
+    let info = NodeInfo { location, program: String::new(), versions: Default::default() };
     let member = Member::default();
     let incarnation = Incarnation(1);
     MemberRecord { member_state, member, incarnation, info: Some(info), since: 0 }

@@ -5,7 +5,7 @@ use super::*;
 use crate::cluster::state::MemberState;
 use crate::{
     cluster::{
-        member::{Incarnation, Location, Member, NodeInfo, Protocols},
+        member::{Incarnation, Location, Member, NodeInfo},
         placement::Placement,
         state::{Cluster, MemberRecord, apply},
     },
@@ -18,12 +18,7 @@ const GIB: u64 = 1 << 30;
 
 fn member(member_state: MemberState) -> MemberRecord {
     let location = Location { region: String::new(), zone: String::new() };
-    let info = Some(NodeInfo {
-        location,
-        protocols: Protocols::default(),
-        program: String::new(),
-        versions: Default::default(),
-    });
+    let info = Some(NodeInfo { location, program: String::new(), versions: Default::default() });
     MemberRecord {
         member_state,
         member: Member::default(),
