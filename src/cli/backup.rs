@@ -341,7 +341,7 @@ fn describe(manifest: &Manifest, location: &Location) {
 
 fn warning_without_quorum(totals: &BackupTotals) -> String {
     let warning = "it was taken without a quorum and may lack the last writes before the loss";
-    match totals.newest_signed_prekey {
+    match totals.newest_signed_prekey_ms {
         TimestampMs(0) => format!("{warning}; it has no signed prekey that shows how old it is"),
         newest => format!("{warning}; its newest key was uploaded at {}", date(newest)),
     }
@@ -407,7 +407,8 @@ mod tests {
     fn a_backup_without_keys_is_not_dated_to_1970() {
         let empty = BackupTotals::default();
         assert!(!warning_without_quorum(&empty).contains("1970"));
-        let totals = BackupTotals { newest_signed_prekey: TimestampMs(1_790_000_000_000), ..empty };
+        let totals =
+            BackupTotals { newest_signed_prekey_ms: TimestampMs(1_790_000_000_000), ..empty };
         assert!(warning_without_quorum(&totals).ends_with("at 2026-09-21 14:13:20 UTC"));
     }
 }

@@ -52,17 +52,17 @@ fn file(data: &[u8]) {
 
 pub(crate) fn backups() -> Vec<Vec<u8>> {
     let manifest = serde_json::json!({
-        "format": 9, "backup": "09".repeat(16), "cluster": "test", "cluster_id": "c1", "epoch": 1,
+        "format": 10, "backup": "09".repeat(16), "cluster": "test", "cluster_id": "c1", "epoch": 1,
         "without_quorum": false, "cluster_version": 1,
         "taken_ms": NOW, "program": "0.1.0",
         "members": [{"id": 1, "peer": "a:1", "public": "a:2"}],
         "files": [{
             "name": "users-00000000.backup", "hashes": {"start": 0, "end": 1_u64 << 32}, "bytes": 1000,
             "sha256": "07".repeat(32), "users": 2, "devices": 3, "one_time_prekeys": 40,
-            "newest_signed_prekey": NOW,
+            "newest_signed_prekey_ms": NOW,
         }],
         "totals": {
-            "users": 2, "devices": 3, "one_time_prekeys": 40, "newest_signed_prekey": NOW,
+            "users": 2, "devices": 3, "one_time_prekeys": 40, "newest_signed_prekey_ms": NOW,
         },
         "checksum": "00".repeat(32), "signature": "",
     })

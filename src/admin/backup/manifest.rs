@@ -8,12 +8,13 @@ use oncekey_state_machine::{BackupTotals, ClusterVersion};
 use oncekey_types::{BackupId, ByteString, Epoch, HashRange, TimestampMs};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic, Signature};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 9;
+pub(crate) const FORMAT: u32 = 10;
 
-/// Describes a backup and its files. Unknown fields are ignored, but another format version is an
-/// error.
+/// Describes a backup and its files. A field that a later release has added is covered by the
+/// signature and otherwise ignored, but another format version is an error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub format: u32,
@@ -37,7 +38,8 @@ pub struct Manifest {
     /// The files, ordered by their ranges of user hashes. Together they cover each hash once.
     pub files: Vec<BackupFile>,
     pub totals: BackupTotals,
-    /// The SHA-256 of this manifest as compact JSON, with `checksum` and `signature` empty.
+    /// The SHA-256 of this manifest as compact JSON with sorted keys, without `checksum` and
+    /// `signature`.
     pub checksum: ByteString,
     /// The operator's signature over the checksum; see
     /// [`backup_statement`](oncekey_api::operator::backup_statement).
@@ -85,7 +87,7 @@ impl Manifest {
         mut self,
         operator: &OperatorKeyPair,
     ) -> Result<(Self, Vec<u8>), serde_json::Error> {
-        let checksum = self.compute_checksum()?;
+        let checksum = checksum_of(serde_json::to_value(&self)?);
         self.checksum = checksum.into();
         self.signature = (*operator.sign(&backup_statement(&checksum)).as_bytes()).into();
         let bytes = serde_json::to_vec_pretty(&self)?;
@@ -99,16 +101,18 @@ impl Manifest {
             format: u32,
         }
 
+        let json: Value = serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
+
         // Read the format alone first, because another format may have other fields.
         let AnyFormat { format } =
-            serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
+            AnyFormat::deserialize(&json).map_err(ManifestError::Malformed)?;
         if format != FORMAT {
             return Err(ManifestError::Format(format));
         }
 
         // Check the checksum before the signature, so that damage is not reported as forgery.
-        let manifest: Self = serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
-        let checksum = manifest.compute_checksum().map_err(ManifestError::Malformed)?;
+        let manifest = Self::deserialize(&json).map_err(ManifestError::Malformed)?;
+        let checksum = checksum_of(json);
         if manifest.checksum != checksum.into() {
             return Err(ManifestError::Checksum);
         }
@@ -137,13 +141,18 @@ impl Manifest {
         }
         Ok(manifest)
     }
+}
 
-    fn compute_checksum(&self) -> Result<[u8; 32], serde_json::Error> {
-        let checksum = ByteString::default();
-        let signature = ByteString::default();
-        let without = Self { checksum, signature, ..self.clone() };
-        Ok(Sha256::digest(serde_json::to_vec(&without)?).into())
+/// Hashes the JSON of a manifest instead of a [`Manifest`], so that all releases get the same
+/// checksum, whichever fields they know.
+fn checksum_of(mut json: Value) -> [u8; 32] {
+    if let Some(fields) = json.as_object_mut() {
+        fields.remove("checksum");
+        fields.remove("signature");
     }
+
+    json.sort_all_objects();
+    Sha256::digest(json.to_string()).into()
 }
 
 #[cfg(test)]
@@ -188,6 +197,23 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_field_of_a_later_release_is_signed_and_ignored() {
+        let decode =
+            |json: &Value| Manifest::decode(json.to_string().as_bytes(), operator().public());
+        let mut json = serde_json::to_value(manifest()).unwrap();
+        json["files"][0]["later"] = 1.into();
+
+        let checksum = checksum_of(json.clone());
+        let signature = *operator().sign(&backup_statement(&checksum)).as_bytes();
+        json["checksum"] = serde_json::to_value(ByteString::from(checksum)).unwrap();
+        json["signature"] = serde_json::to_value(ByteString::from(signature)).unwrap();
+        assert_eq!(decode(&json).unwrap().files, manifest().files);
+
+        json["files"][0]["later"] = 2.into();
+        assert!(matches!(decode(&json), Err(ManifestError::Checksum)));
+    }
+
+    #[test]
     fn every_changed_digit_is_detected() {
         let (_, bytes) = manifest().encode(&operator()).unwrap();
         for place in 0..bytes.len() {
@@ -222,7 +248,7 @@ pub(crate) mod tests {
         let none = Manifest { signature: ByteString::default(), ..signed.clone() };
         // The signature of one backup under the content of another.
         let mut other = Manifest { cluster: "other".into(), ..signed };
-        other.checksum = other.compute_checksum().unwrap().into();
+        other.checksum = checksum_of(serde_json::to_value(&other).unwrap()).into();
         let encoded = |manifest: &Manifest| serde_json::to_vec(manifest).unwrap();
         for bytes in [bytes, encoded(&forged), encoded(&none), encoded(&other)] {
             let refused = Manifest::decode(&bytes, operator().public());

@@ -237,7 +237,7 @@ mod tests {
             users: 2000,
             devices: 2000,
             one_time_prekeys: 4000,
-            newest_signed_prekey: TimestampMs(2000),
+            newest_signed_prekey_ms: TimestampMs(2000),
         };
         assert_eq!(manifest.totals, all);
         assert!(manifest.files[0].bytes > 270_000, "several chunks: {manifest:?}");

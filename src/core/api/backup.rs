@@ -66,7 +66,6 @@ pub struct Completed {
 pub struct Restore {
     pub backup: BackupId,
     /// The cluster version of the backup. A cluster with a lower one refuses the restore.
-    #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u64, maximum = 4_294_967_295_u64))]
     pub cluster_version: ClusterVersion,
     /// The new epoch of the cluster, which must be higher than that of every earlier cluster.

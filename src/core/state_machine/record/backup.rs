@@ -109,7 +109,7 @@ pub struct BackupTotals {
     /// One-time prekeys that the cluster had when the backup was taken. They are not in the backup.
     pub one_time_prekeys: u64,
     /// When the newest signed prekey was uploaded, which shows how recent the backup's content is.
-    pub newest_signed_prekey: TimestampMs,
+    pub newest_signed_prekey_ms: TimestampMs,
 }
 
 impl std::ops::AddAssign for BackupTotals {
@@ -117,7 +117,8 @@ impl std::ops::AddAssign for BackupTotals {
         self.users += other.users;
         self.devices += other.devices;
         self.one_time_prekeys += other.one_time_prekeys;
-        self.newest_signed_prekey = self.newest_signed_prekey.max(other.newest_signed_prekey);
+        self.newest_signed_prekey_ms =
+            self.newest_signed_prekey_ms.max(other.newest_signed_prekey_ms);
     }
 }
 
@@ -133,7 +134,7 @@ impl BackupTotals {
             }
             Some(BackupRecord::Device(_, _, device)) => {
                 let uploaded = device.signed_prekey_accepted;
-                self.newest_signed_prekey = self.newest_signed_prekey.max(uploaded);
+                self.newest_signed_prekey_ms = self.newest_signed_prekey_ms.max(uploaded);
             }
             Some(
                 BackupRecord::Meta(_)
