@@ -33,6 +33,7 @@ pub struct Diagnosis {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Finding {
+    #[serde(deserialize_with = "severity")]
     pub severity: FindingSeverity,
     /// A stable name, such as `pool_empty`. `docs/operate/support.md` lists them.
     pub kind: String,
@@ -68,6 +69,7 @@ pub struct DiagnosedDevice {
     /// When the device expires, so that fetches leave it out. None if device expiry is turned off.
     pub expires: Option<UnixSeconds>,
     pub signed_prekey: Option<DiagnosedSignedPreKey>,
+    #[serde(deserialize_with = "later::known_pools")]
     pub pools: Vec<DiagnosedPool>,
 }
 
@@ -150,6 +152,10 @@ pub enum LogState {
     /// A state of a later version.
     #[serde(skip_deserializing)]
     Other,
+}
+
+fn severity<'de, D: Deserializer<'de>>(from: D) -> Result<FindingSeverity, D::Error> {
+    Ok(later::if_known(from)?.unwrap_or(FindingSeverity::Warning))
 }
 
 fn log_state<'de, D: Deserializer<'de>>(from: D) -> Result<LogState, D::Error> {

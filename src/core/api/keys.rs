@@ -151,6 +151,7 @@ pub struct Published {
     /// The parts of the request that were left out, because a later write has decided them.
     pub superseded: Vec<Superseded>,
     /// All pools of the device.
+    #[serde(deserialize_with = "crate::later::known_pools")]
     pub pools: Vec<PoolCount>,
 }
 
@@ -169,6 +170,7 @@ pub struct Superseded {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyCounts {
+    #[serde(deserialize_with = "crate::later::identity_key")]
     pub identity_key: IdentityKey,
     /// The registration id of libsignal, as in the device's bundles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -183,6 +185,7 @@ pub struct KeyCounts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_prekey_age_ms: Option<u64>,
     /// The device's pools. A kind that is not listed has no keys.
+    #[serde(deserialize_with = "crate::later::known_pools")]
     pub pools: Vec<PoolCount>,
     /// The `time` of the device's latest publish, or 0 if it was only imported.
     pub last_write: TimestampMs,

@@ -5,12 +5,12 @@
 //! must refuse an unknown value in a request or on its disk.
 
 use oncekey_types::{
-    ByteString,
+    ByteString, PreKeyKind,
     key::{IdentityKey, IdentityKind},
 };
 use serde::{
     Deserialize, Deserializer,
-    de::{DeserializeOwned, value::StrDeserializer},
+    de::{DeserializeOwned, Error as _, value::StrDeserializer},
 };
 
 /// Decodes an enum variant from its name. Returns `None` if this version does not know the name.
@@ -33,4 +33,50 @@ pub(crate) fn identity_key<'de, D: Deserializer<'de>>(from: D) -> Result<Identit
 
     let AnyKey { kind, key } = AnyKey::deserialize(from)?;
     Ok(IdentityKey { kind: kind.unwrap_or(IdentityKind::Other), key })
+}
+
+/// Decodes a list of pools, and leaves out those of an unknown kind.
+pub(crate) fn known_pools<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a pool with a kind")]
+    enum AnyPool<T> {
+        Known(T),
+        Other {
+            #[serde(deserialize_with = "if_known")]
+            kind: Option<PreKeyKind>,
+        },
+    }
+
+    let known = Vec::<AnyPool<T>>::deserialize(from)?.into_iter().filter_map(|pool| match pool {
+        AnyPool::Known(pool) => Some(Ok(pool)),
+        AnyPool::Other { kind } => {
+            kind.map(|kind| Err(D::Error::custom(format_args!("the pool {kind} is malformed"))))
+        }
+    });
+    known.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::keys::KeyCounts;
+
+    #[test]
+    fn counts_leave_out_a_pool_of_a_later_kind_but_not_a_malformed_one() {
+        let mut counts = json!({
+            "identity_key": {"kind": "later", "key": "AQ"},
+            "last_write": 1,
+            "pools": [{"kind": "later"}, {"kind": "x25519", "count": 7, "low_watermark": 20}],
+        });
+        let decoded = KeyCounts::deserialize(&counts).unwrap();
+        assert_eq!(decoded.identity_key.kind, IdentityKind::Other);
+        assert_eq!((decoded.pools.len(), decoded.pool(PreKeyKind::X25519).count), (1, 7));
+
+        counts["pools"][1]["count"] = "seven".into();
+        assert!(KeyCounts::deserialize(&counts).is_err());
+    }
 }

@@ -185,8 +185,10 @@ pub fn device_of_key_id(text: &str) -> Option<(UserId, DeviceId)> {
 
 /// The device that the query of [`events`] names.
 pub fn device_of_events(query: &str) -> Option<(UserId, DeviceId)> {
-    let (user, device) = query.strip_prefix("user=")?.split_once("&device=")?;
-    parse_device(user, device)
+    // Some libraries sort the parameters, so either may come first.
+    let (first, second) = query.split_once('&')?;
+    let (user, device) = if first.starts_with("user=") { (first, second) } else { (second, first) };
+    parse_device(user.strip_prefix("user=")?, device.strip_prefix("device=")?)
 }
 
 /// The user whose name is percent-encoded in `text`.
@@ -222,6 +224,8 @@ mod tests {
             let target = events(&id, DeviceId(7));
             let query = target.strip_prefix("/v1/events?").unwrap();
             prop_assert_eq!(device_of_events(query), Some((id.clone(), DeviceId(7))));
+            let sorted = format!("device=7&user={}", segment(&id));
+            prop_assert_eq!(device_of_events(&sorted), Some((id.clone(), DeviceId(7))));
             let name = key_id(&id, DeviceId(7));
             prop_assert!(name.bytes().all(|byte| byte.is_ascii_graphic()), "{}", name);
             prop_assert_eq!(device_of_key_id(&name), Some((id, DeviceId(7))));

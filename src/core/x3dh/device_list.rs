@@ -3,10 +3,13 @@
 //! ```text
 //! bytes = lp(user) ‖ u64 seq ‖ prev_hash[32] ‖ u16 count
 //!       ‖ count × (u32 device ‖ u8 kind ‖ lp(IK) ‖ lp(AK) ‖ u64 added_at)
+//!       ‖ appended
 //! hash  = SHA-256(lp("Oncekey v1 devices") ‖ bytes)
 //! ```
 //!
-//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian.
+//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. `appended` is empty in
+//! the lists of this version. A later one may put fields there, which this one verifies, hashes and
+//! otherwise ignores.
 //!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the
@@ -59,12 +62,6 @@ pub enum DeviceListError {
     /// The bytes end inside a field.
     #[error("the device list is truncated")]
     Truncated,
-    /// Bytes follow the last device.
-    #[error("the device list has {bytes} trailing bytes")]
-    Trailing {
-        /// How many are left over.
-        bytes: usize,
-    },
     /// The list is over [`DEVICE_LIST_MAX_BYTES`](limits::DEVICE_LIST_MAX_BYTES).
     #[error("the device list has {bytes} bytes, over the limit")]
     TooLong {
@@ -142,6 +139,8 @@ pub struct DeviceList {
     seq: Seq,
     prev_hash: DeviceListHash,
     devices: Vec<ListedDevice>,
+    /// The fields of a later version, which the signature and the hash cover.
+    appended: Vec<u8>,
 }
 
 impl DeviceList {
@@ -159,14 +158,14 @@ impl DeviceList {
     ) -> Result<Self, DeviceListError> {
         devices.sort_by_key(|listed| listed.device);
         let user = Address::from_bytes(user.user(), DeviceId(0))?;
-        Self { user, seq, prev_hash, devices }.checked()
+        Self { user, seq, prev_hash, devices, appended: Vec::new() }.checked()
     }
 
     /// Parses a list and validates its keys.
     ///
     /// # Errors
     ///
-    /// [`DeviceListError`] for any input that [`to_bytes`](Self::to_bytes) cannot have produced.
+    /// [`DeviceListError`] unless [`to_bytes`](Self::to_bytes) of the result is the same input.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DeviceListError> {
         if bytes.len() > limits::DEVICE_LIST_MAX_BYTES {
             return Err(DeviceListError::TooLong { bytes: bytes.len() });
@@ -191,10 +190,8 @@ impl DeviceList {
             devices.push(ListedDevice { device, identity, authentication, added_at });
         }
 
-        match reader.remaining() {
-            0 => Self { user, seq, prev_hash, devices }.checked(),
-            bytes => Err(DeviceListError::Trailing { bytes }),
-        }
+        let appended = bytes[bytes.len() - reader.remaining()..].to_vec();
+        Self { user, seq, prev_hash, devices, appended }.checked()
     }
 
     /// Encodes the list as the [module](self) describes, without label and signature.
@@ -279,7 +276,7 @@ impl DeviceList {
                 .lp(listed.authentication.as_bytes())
                 .u64(listed.added_at.0);
         }
-        writer.finish()
+        writer.raw(&self.appended).finish()
     }
 }
 

@@ -242,10 +242,14 @@ fn a_device_list_has_exactly_one_encoding() {
     let devices = vec![listed(2, 2), listed(1, 1)];
     let list = DeviceList::new(&bob, Seq(1), FIRST_PREV_HASH, devices).expect("a good list");
     let bytes = list.to_bytes();
-    assert_eq!(DeviceList::from_bytes(&bytes), Ok(list));
+    assert_eq!(DeviceList::from_bytes(&bytes), Ok(list.clone()));
 
-    let trailing = [bytes.as_slice(), &[0]].concat();
-    assert_eq!(DeviceList::from_bytes(&trailing), Err(DeviceListError::Trailing { bytes: 1 }));
+    // With a field of a later version, it is another list of the same devices.
+    let appended = [bytes.as_slice(), &[0]].concat();
+    let later = DeviceList::from_bytes(&appended).expect("a later list");
+    assert_eq!((later.devices(), later.to_bytes()), (list.devices(), appended));
+    assert_ne!(later.hash(), list.hash());
+
     for len in 0..bytes.len() {
         assert!(DeviceList::from_bytes(&bytes[..len]).is_err(), "{len} bytes");
     }

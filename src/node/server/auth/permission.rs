@@ -99,7 +99,7 @@ impl Action {
             Access::Events => {
                 let named = head.uri.query().and_then(path::device_of_events);
                 let (user, device) = named.ok_or_else(|| {
-                    let detail = "expected the parameters user and device, in this order";
+                    let detail = "expected the parameters user and device, and no others";
                     Problem::new(Code::MalformedQuery, detail)
                 })?;
                 return Ok(Some(Self::UseDevice(user, device)));

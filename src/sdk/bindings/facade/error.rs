@@ -30,8 +30,11 @@ pub enum OncekeyError {
     /// The folder cannot be read or written at the moment, for example because the disk is full.
     /// Repeat the call. If that fails too, close the messenger and open it again.
     Store { detail: String },
-    /// The folder or the backup is damaged, or was written by a later version of this library.
+    /// The folder or the backup is damaged, or was not written by a release of this library.
     Damaged { detail: String },
+    /// A later version of this library has written the folder or the backup. It is intact, so keep
+    /// it, and update the application.
+    NewerVersion { detail: String },
     /// `send` was called with this id before, with another body or other recipients.
     MessageIdReused { detail: String },
     /// The user has other devices, and this one is not on their device list. Show its
@@ -186,6 +189,9 @@ impl From<KeyStoreError> for OncekeyError {
             KeyStoreError::DeviceExists => Self::DeviceMismatch { detail },
             KeyStoreError::Stale | KeyStoreError::Backend(_) => Self::Store { detail },
             KeyStoreError::ShuttingDown => Self::closed(),
+            KeyStoreError::Version { found, supported } if found > supported => {
+                Self::NewerVersion { detail }
+            }
             _ => Self::Damaged { detail },
         }
     }

@@ -17,7 +17,10 @@ pub enum KeyStoreError {
     #[error("the state of the device has changed in the meantime")]
     Stale,
     /// Another version of this library, or another program, has written the store or the export.
-    #[error("the key store has version {found}, this library reads {supported}")]
+    #[error(
+        "the key store has version {found}, but this library reads {supported}; open it with the \
+         version that wrote it"
+    )]
     Version {
         /// The version of the format in the file.
         found: i64,

@@ -222,9 +222,8 @@ pub(super) fn accept(
     }
 
     let is_erased = db.execute(
-        "UPDATE one_time_prekey SET sealed = NULL, used_ms = ?2
-         WHERE id = ?1 AND sealed IS NOT NULL",
-        params![opk.map(|id| id.0), int(now.0)],
+        "UPDATE one_time_prekey SET sealed = NULL WHERE id = ?1 AND sealed IS NOT NULL",
+        params![opk.map(|id| id.0)],
     )? > 0;
     if is_erased != opk.is_some() {
         return Err(KeyStoreError::Stale);

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The oldest version that can be opened.
-const FIRST_VERSION: u8 = 10;
+const FIRST_VERSION: u8 = 11;
 /// The steps from the first version to the current one. Never change or remove a released step.
 pub(super) const MIGRATIONS: Migrations<'static> = Migrations(&[]);
 /// "OncK", which no other program's databases have. It must never change.

@@ -70,7 +70,6 @@ CREATE TABLE one_time_prekey (
     id      INTEGER PRIMARY KEY,
     sealed  BLOB,
     public  BLOB    NOT NULL,
-    used_ms INTEGER,
     -- The expiry of the signed prekey that was current when this key was made.
     expires_s INTEGER,
     -- The key is erased once the signed prekeys up to this id are.

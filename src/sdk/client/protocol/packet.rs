@@ -10,6 +10,10 @@
 //! field of a [`Packet`] or a [`Payload`], so a later release may append fields that an earlier one
 //! does not need. Any other change needs a new [`VERSION`]. A reader that gets a packet of a newer
 //! version reports it to its user, and sends no receipt.
+//!
+//! postcard fails on a missing field, even on an `Option`. So that later release must decode
+//! today's fields with `take_from_bytes`, and count an empty rest as the absence of the new ones.
+//! [`Acks`] cannot grow, because it is in the middle of a [`Payload`].
 
 use std::time::Duration;
 
