@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, Response, body::Incoming};
 use oncekey_api::{backup::Erasure, diagnosis::Diagnosis, header, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{IdempotencyKey, RegistrationId, UserId};
+use oncekey_types::{IdempotencyKey, InstallationId, UserId};
 
 use crate::nodes::{Admin, AdminError};
 
@@ -51,11 +51,11 @@ pub async fn erase(
     headers.insert(header::IDEMPOTENCY_KEY, key.as_str().parse()?);
 
     let read = async |response: Response<Incoming>| {
-        let next = response.headers().get(header::NEXT_REGISTRATION);
-        let next = next.context("the response lacks the header Oncekey-Next-Registration")?;
-        Ok(RegistrationId(next.to_str()?.parse()?))
+        let next = response.headers().get(header::NEXT_INSTALLATION);
+        let next = next.context("the response lacks the header Oncekey-Next-Installation")?;
+        Ok(InstallationId(next.to_str()?.parse()?))
     };
-    let next_registration =
+    let next_installation =
         admin.retry_with(Method::DELETE, &target, headers, Bytes::new(), read).await?;
-    Ok(Erasure { user: user.clone(), next_registration })
+    Ok(Erasure { user: user.clone(), next_installation })
 }

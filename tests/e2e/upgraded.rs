@@ -36,8 +36,8 @@ use crate::{
 };
 
 const VARIABLE: &str = "ONCEKEY_TEST_VERSION";
-/// The registration id that the later release gives to the first device of a user.
-const LATER_REGISTRATION: u32 = 1000;
+/// The installation id that the later release gives to the first device of a user.
+const LATER_INSTALLATION: u32 = 1000;
 const POOL: usize = 150;
 /// Fetches that must be answered between two steps.
 const BETWEEN: usize = 20;
@@ -235,16 +235,16 @@ impl Rollout {
     }
 }
 
-/// Registers the new user `name`, and tells from the registration id which rules its shard follows.
+/// Registers the new user `name`, and tells from the installation id which rules its shard follows.
 async fn rules_for(cluster: &Cluster, name: &str) -> Result<Release> {
     let new = Bob::publish(cluster, name, 1, 0).await?;
     let url = format!("{}{}", cluster.endpoint(FIRST), path::user(&new.user));
-    let registration = wait::until(LIMIT, "the new user to be read", async || {
+    let installation = wait::until(LIMIT, "the new user to be read", async || {
         let user = Http::default().request(Method::GET, &url).await?.parse::<User>();
         let device = user.and_then(|mut user| user.devices.pop().context("there is no device"));
         Ok(device.map(|device| device.installation).into())
     });
-    let is_later = registration.await?.0 == LATER_REGISTRATION;
+    let is_later = installation.await?.0 == LATER_INSTALLATION;
     Ok(if is_later { Release::Later } else { Release::Earlier })
 }
 

@@ -77,7 +77,7 @@ async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Resu
     }
     let erase = user(&cluster, ERASE, "erase mia --yes --idempotency-key ticket-7")?;
     let record = program::succeeds(&erase).await?;
-    ensure!(record.starts_with(r#"{"user":"mia","next_registration":"#), "{record}");
+    ensure!(record.starts_with(r#"{"user":"mia","next_installation":"#), "{record}");
     ensure!(program::succeeds(&erase).await? == record);
     program::fails(&user(&cluster, SUPPORT, "show mia")?, "was erased").await?;
     counts(&cluster, 4).await?;

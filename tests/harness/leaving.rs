@@ -17,7 +17,7 @@ use oncekey_api::{
     user::User,
 };
 use oncekey_client::internal::{Call, Credentials, Method};
-use oncekey_types::{AccessKey, CallerId, DeviceId, PreKeyKind, RegistrationId, UserId};
+use oncekey_types::{AccessKey, CallerId, DeviceId, InstallationId, PreKeyKind, UserId};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -178,7 +178,7 @@ impl Name<'_> {
     async fn replace_access_key(
         &mut self,
         device: &mut LargeDevice,
-        registration: RegistrationId,
+        installation: InstallationId,
         fetch: &Call,
     ) -> Result<AccessKey> {
         let [old, new] = [(); 2].map(|()| AccessKey::from_bytes(self.rng.random()));
@@ -193,7 +193,7 @@ impl Name<'_> {
         self.refused(&put_old, Code::StaleWrite).await?;
         self.refused(&put_late, Code::StaleWrite).await?;
         self.expect_prekey(&anonymous(fetch, new), 2).await?;
-        let next = Some(format!("next-{:022}", registration.0).parse()?);
+        let next = Some(format!("next-{:022}", installation.0).parse()?);
         self.expect_prekey(&Call { idempotency_key: next, ..anonymous(fetch, new) }, 3).await?;
         Ok(new)
     }

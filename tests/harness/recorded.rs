@@ -176,7 +176,7 @@ fn bundle(bundle: &WireBundle, one_time: &BundledPreKey) -> Option<Bundle> {
     };
     Some(Bundle {
         device: bundle.device,
-        registration: bundle.installation,
+        installation: bundle.installation,
         identity: (&bundle.identity_key).into(),
         spk: bundle.signed_prekey.as_ref()?.into(),
         kind,

@@ -29,7 +29,7 @@ use oncekey_api::{
 };
 use oncekey_local::{Network, observed::IssuedKey};
 use oncekey_types::{
-    ByteString, DeviceId, HashedAccessKey, OneTimePreKeyId, PreKeyKind, RegistrationId, Seq,
+    ByteString, DeviceId, HashedAccessKey, InstallationId, OneTimePreKeyId, PreKeyKind, Seq,
     TimestampMs, UnixSeconds, UserId,
     key::{DeviceList, IdentityKey, KemPreKey, OneTimePreKey, SignedPreKey},
 };
@@ -45,7 +45,7 @@ use crate::rivals::bundled;
 
 /// Each user has one device, which registers once.
 const DEVICE: DeviceId = DeviceId(1);
-const REGISTRATION: RegistrationId = RegistrationId(1);
+const INSTALLATION: InstallationId = InstallationId(1);
 const DEVICE_LIST_SEQ: Option<Seq> = Some(Seq(1));
 const KINDS: [PreKeyKind; 2] = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
 
@@ -333,7 +333,7 @@ async fn user(State(store): State<Arc<Store>>, Path(user): Path<UserId>) -> Repl
     store.reply(&user, |record| {
         let devices = vec![Device {
             device: DEVICE,
-            installation: REGISTRATION,
+            installation: INSTALLATION,
             registration_id: None,
             last_active: UnixSeconds(0),
             expires: None,
@@ -361,7 +361,7 @@ async fn fetch(
         }
         let bundles = vec![Bundle {
             device: DEVICE,
-            installation: REGISTRATION,
+            installation: INSTALLATION,
             registration_id: None,
             identity_key: record.identity_key.clone(),
             signed_prekey: Some(record.signed_prekey.clone().into()),

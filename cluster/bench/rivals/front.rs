@@ -40,7 +40,7 @@ use oncekey_server::{
 };
 use oncekey_state_machine::command::{PoolUpload, PublishKeys};
 use oncekey_types::{
-    AccessKey, ByteString, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, TimestampMs,
+    AccessKey, ByteString, DeviceId, HashedAccessKey, InstallationId, PreKeyKind, TimestampMs,
     UnixSeconds, UserId,
     key::{DeviceList, IdentityKey, OneTimePreKey, SignedPreKey},
 };
@@ -54,7 +54,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::store::{Fetch, Found, Key, Store, Taken, Upload};
 use crate::mutex::lock;
 
-const REGISTRATION: RegistrationId = RegistrationId(1);
+const INSTALLATION: InstallationId = InstallationId(1);
 
 struct Front<S> {
     store: S,
@@ -296,7 +296,7 @@ async fn look_up<S: Store>(
 
     let devices = vec![user::Device {
         device: record.device,
-        installation: REGISTRATION,
+        installation: INSTALLATION,
         registration_id: None,
         last_active: UnixSeconds(0),
         expires: None,
@@ -347,7 +347,7 @@ fn bundle(kinds: &[PreKeyKind], taken: &Taken) -> postcard::Result<Bundle> {
 
     Ok(Bundle {
         device,
-        installation: REGISTRATION,
+        installation: INSTALLATION,
         registration_id: None,
         identity_key,
         signed_prekey: signed_prekey.map(Into::into),

@@ -1,7 +1,7 @@
 //! Finds out which erasures a restore must repeat, so that it does not bring erased users back.
 //!
 //! After a user is erased, somebody else may register the same name, and a restore must keep that
-//! new user. So the operator's record of an erasure has the user name and the lowest registration
+//! new user. So the operator's record of an erasure has the user name and the lowest installation
 //! id that the name's next owner can have. A user in the backup with a lower id is the one who was
 //! erased. Any other user of that name registered after the erasure.
 //!
@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use oncekey_api::backup::Erasure;
 use oncekey_state_machine::{owner_in, snapshot};
-use oncekey_types::{RegistrationId, UserId};
+use oncekey_types::{InstallationId, UserId};
 
 use crate::backup::{
     frames::StreamError,
@@ -32,15 +32,15 @@ pub enum ErasuresError {
     Read(#[from] io::Error),
     /// The message does not quote the line, which may contain a user name.
     #[error(
-        "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_registration\":3}}; see \
+        "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_installation\":3}}; see \
          docs/operate/erasure.md"
     )]
     Line(usize),
 }
 
-/// For each erased name, the lowest registration id that its next owner can have.
+/// For each erased name, the lowest installation id that its next owner can have.
 #[derive(Default)]
-pub struct RecordedErasures(BTreeMap<UserId, RegistrationId>);
+pub struct RecordedErasures(BTreeMap<UserId, InstallationId>);
 
 /// What a restore does about the recorded erasures.
 #[derive(Default)]
@@ -68,17 +68,17 @@ impl RecordedErasures {
                 continue;
             }
 
-            let Erasure { user, next_registration } =
+            let Erasure { user, next_installation } =
                 serde_json::from_slice(&line).map_err(|_| ErasuresError::Line(number))?;
             // Registration ids begin at 1, so a record with 0 cannot come from a cluster. We refuse
             // it, because it would erase nobody.
-            if next_registration == RegistrationId(0) {
+            if next_installation == InstallationId(0) {
                 return Err(ErasuresError::Line(number));
             }
 
             // If a name was erased several times, the last erasure covers the earlier ones.
-            let next = names.entry(user).or_insert(next_registration);
-            *next = next_registration.max(*next);
+            let next = names.entry(user).or_insert(next_installation);
+            *next = next_installation.max(*next);
         }
         Ok(Self(names))
     }
@@ -101,9 +101,9 @@ impl RecordedErasures {
                 let damaged =
                     |error| VerifyError::Stream(file.name.clone(), StreamError::from(error));
                 for (key, value) in snapshot::records_of(&chunk).map_err(damaged)? {
-                    let Some((user, registration)) = owner_in(&key, &value) else { continue };
+                    let Some((user, installation)) = owner_in(&key, &value) else { continue };
                     match names.get(&user) {
-                        Some(next) if registration < *next => plan.erased_users += 1,
+                        Some(next) if installation < *next => plan.erased_users += 1,
                         Some(_) => {
                             plan.next_owners += 1;
                             names.remove(&user);
@@ -116,7 +116,7 @@ impl RecordedErasures {
             read_file(location, file, compare).await?;
         }
 
-        let erasure = |(user, next_registration)| Erasure { user, next_registration };
+        let erasure = |(user, next_installation)| Erasure { user, next_installation };
         plan.erasures = names.into_iter().map(erasure).collect();
         Ok(plan)
     }
@@ -126,14 +126,14 @@ impl RecordedErasures {
 mod tests {
     use super::*;
 
-    const MIA: &str = r#"{"user":"mia","next_registration":7}"#;
+    const MIA: &str = r#"{"user":"mia","next_installation":7}"#;
 
     #[test]
     fn the_latest_erasure_of_a_name_counts_in_any_order() {
         let earlier = MIA.replace('7', "3");
         for text in [format!("{MIA}\r\n\n{earlier}"), format!("{earlier}\n{MIA}\n{MIA}\n")] {
             let names = RecordedErasures::read(text.as_bytes()).unwrap().0;
-            assert_eq!(Vec::from_iter(names.into_values()), [RegistrationId(7)]);
+            assert_eq!(Vec::from_iter(names.into_values()), [InstallationId(7)]);
         }
     }
 

@@ -15,7 +15,7 @@
 //! chunk to [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), sends any [`Erasures`], and finishes
 //! with [`RESTORE_END`](crate::path::RESTORE_END). Each request may be sent again, to any node.
 
-use oncekey_types::{BackupId, ByteString, Epoch, RegistrationId, UserId};
+use oncekey_types::{BackupId, ByteString, Epoch, InstallationId, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::{cluster::Member, version::ClusterVersion};
@@ -89,9 +89,9 @@ pub struct Restore {
 #[serde(deny_unknown_fields)]
 pub struct Erasure {
     pub user: UserId,
-    /// The header `Oncekey-Next-Registration` of the reply to the erasure. All registration ids of
+    /// The header `Oncekey-Next-Installation` of the reply to the erasure. All installation ids of
     /// the erased user are below it. A later user with the same name gets only ids at or above it.
-    pub next_registration: RegistrationId,
+    pub next_installation: InstallationId,
 }
 
 /// `POST` [`RESTORE_ERASURES`](crate::path::RESTORE_ERASURES): names to erase after all records are

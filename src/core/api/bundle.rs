@@ -7,7 +7,7 @@
 //! have taken effect: a retry with the same key gets its one-time prekeys.
 
 use oncekey_types::{
-    DeviceId, LogIndex, PreKeyKind, RegistrationId, Seq, ShardId, SignalRegistrationId,
+    DeviceId, InstallationId, LogIndex, PreKeyKind, Seq, ShardId, SignalRegistrationId,
     TimestampMs, UserId, key::IdentityKey,
 };
 use serde::{Deserialize, Deserializer, Serialize};
@@ -87,7 +87,7 @@ pub struct Fetched {
 pub struct Bundle {
     pub device: DeviceId,
     /// A number that the servers raise with each new installation of the device.
-    pub installation: RegistrationId,
+    pub installation: InstallationId,
     /// The registration id for libsignal. Every device of libsignal has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,

@@ -7,7 +7,7 @@ use oncekey_state_machine::{
     outcome::{self, OneTimePreKeyResult, PublishPart, Refusal},
 };
 use oncekey_types::{
-    DeviceId, PreKeyKind, RegistrationId, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
+    DeviceId, InstallationId, PreKeyKind, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{IdentityKey, IdentityKind},
 };
 
@@ -50,7 +50,7 @@ pub fn fetched(
         });
 
         let one_time = one_time.collect();
-        bundle(given.device, given.registration, given.info, one_time)
+        bundle(given.device, given.installation, given.info, one_time)
     });
 
     bundle::Fetched {
@@ -75,7 +75,7 @@ pub fn peeked(
         let status = OneTimePreKeyStatus::Unavailable;
         let unavailable = |&kind| without_one_time_prekey(&view.info, kind, status, now);
         let one_time = kinds.iter().map(unavailable).collect();
-        bundle(view.device, view.registration, view.info, one_time)
+        bundle(view.device, view.installation, view.info, one_time)
     });
 
     bundle::Fetched {
@@ -102,7 +102,7 @@ fn without_one_time_prekey(
 
 fn bundle(
     device: DeviceId,
-    installation: RegistrationId,
+    installation: InstallationId,
     info: DeviceInfo,
     one_time_prekeys: Vec<bundle::BundledPreKey>,
 ) -> bundle::Bundle {
@@ -117,15 +117,15 @@ fn bundle(
 }
 
 /// Returns the registration id for libsignal, which requires one in every bundle. If a libsignal
-/// device has published none, we derive it from our own `registration`. We cannot use that number
+/// device has published none, we derive it from our own `installation`. We cannot use that number
 /// as it is, because after a restore it is too high for libsignal.
 fn registration_id(
     identity_key: &IdentityKey,
     published: Option<SignalRegistrationId>,
-    registration: RegistrationId,
+    installation: InstallationId,
 ) -> Option<SignalRegistrationId> {
     if published.is_none() && identity_key.kind == IdentityKind::Curve25519 {
-        return Some(SignalRegistrationId::derived_from(registration));
+        return Some(SignalRegistrationId::derived_from(installation));
     }
     published
 }
@@ -162,7 +162,7 @@ pub fn key_counts(
     low_watermark: u32,
     now: TimestampMs,
 ) -> keys::KeyCounts {
-    let outcome::DeviceSummary { identity_key, registration, signed_prekey, .. } = summary;
+    let outcome::DeviceSummary { identity_key, installation, signed_prekey, .. } = summary;
     let age_ms = now.0.saturating_sub(summary.signed_prekey_accepted.0);
 
     let mut pools = pool_counts(&summary.pools, low_watermark);
@@ -173,7 +173,7 @@ pub fn key_counts(
     }
 
     keys::KeyCounts {
-        registration_id: registration_id(&identity_key, summary.registration_id, registration),
+        registration_id: registration_id(&identity_key, summary.registration_id, installation),
         identity_key,
         signed_prekey_id: signed_prekey,
         signed_prekey: summary.reusable_keys.and_then(|keys| keys.signed_prekey).map(Into::into),
@@ -215,11 +215,11 @@ pub fn user(
 
     let devices = view.devices.into_iter().map(|view| user::Device {
         device: view.device,
-        installation: view.registration,
+        installation: view.installation,
         registration_id: registration_id(
             &view.info.identity_key,
             view.info.registration_id,
-            view.registration,
+            view.installation,
         ),
         last_active: view.last_active,
         expires: policy.device_expires(view.last_active),
@@ -317,7 +317,7 @@ impl From<Refusal> for Problem {
 
             // Who may write for a device, and with which keys.
             Refusal::AccountSigns | Refusal::FirstListByNewerDevice => {
-                (Code::SignatureMissing, none)
+                (Code::RequestSignatureMissing, none)
             }
             Refusal::AccountUsesTokens => (Code::AccountUsesTokens, none),
             Refusal::SignerMismatch => (Code::RequestSignatureInvalid, none),

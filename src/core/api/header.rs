@@ -32,7 +32,7 @@ pub const LEADER: &str = "oncekey-leader";
 pub const INDEX: &str = "oncekey-index";
 /// Response to an erasure: a registration id that is higher than all those of the erased user. It
 /// goes into the [record](crate::backup::Erasure) of the erasure.
-pub const NEXT_REGISTRATION: &str = "oncekey-next-registration";
+pub const NEXT_INSTALLATION: &str = "oncekey-next-installation";
 /// Response to a [backup](crate::backup) request: the start of the range of user hashes that the
 /// response covers.
 pub const BACKUP_FROM: &str = "oncekey-backup-from";

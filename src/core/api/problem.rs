@@ -115,7 +115,7 @@ codes! {
     /// may not make it. Sign it with the device's authentication key, as the header
     /// `Accept-Signature` describes; `detail` says if a particular device must sign. No backend and
     /// no token can write for a user whose devices sign.
-    SignatureMissing = "signature_missing", 401, "The device must sign this request", No;
+    RequestSignatureMissing = "request_signature_missing", 401, "The device must sign this request", No;
     /// The request's signature is malformed, covers the wrong components, or was not made with the
     /// device's current authentication key. Compare it with the header `Accept-Signature`, and
     /// check that no proxy changes the request.
@@ -123,8 +123,8 @@ codes! {
         "request_signature_invalid", 401, "The request's signature is not valid", No;
     /// The request's signature has expired, was created in the future, or is valid for more than 60
     /// seconds. Check the device's clock, and sign the request again.
-    SignatureExpired =
-        "signature_expired", 401, "The request's signature is expired or not yet valid", No;
+    RequestSignatureExpired =
+        "request_signature_expired", 401, "The request's signature is expired or not yet valid", No;
 
     /// The token was issued to a different user than the one in the path. Send a token of that
     /// user.
@@ -281,7 +281,7 @@ codes! {
     ShuttingDown = "shutting_down", 503, "The node is shutting down", Yes;
     /// The node cannot load the issuer's key set (JWKS), so it cannot verify the token. Retry at
     /// another node or later; if the error persists, the operator must check the issuer.
-    KeysUnavailable = "keys_unavailable", 503, "The keys for verifying tokens are not available", Yes;
+    TokenKeysUnavailable = "token_keys_unavailable", 503, "The keys for verifying tokens are not available", Yes;
     /// The node cannot serve the request yet, for example because it is starting, has not joined a
     /// cluster, or a restore is running. Retry at another node or later.
     NotReady = "not_ready", 503, "The node is not ready", Yes;
@@ -328,7 +328,7 @@ pub struct Problem {
 
 /// Extension members of a [`Problem`]; the code says which of them are set.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Members))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = ProblemExtensions))]
 pub struct Extensions {
     /// The invalid part of the body, as a JSON pointer (RFC 6901).
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -3,7 +3,7 @@
 
 use oncekey_tlog::Proof;
 use oncekey_types::{
-    ByteString, DeviceId, RegistrationId, Seq, SignalRegistrationId, TimestampMs, UnixSeconds,
+    ByteString, DeviceId, InstallationId, Seq, SignalRegistrationId, TimestampMs, UnixSeconds,
     UserId,
     key::{DeviceList, IdentityKey},
 };
@@ -41,7 +41,7 @@ pub struct User {
 pub struct Device {
     pub device: DeviceId,
     /// A number that the servers raise with each new installation of the device.
-    pub installation: RegistrationId,
+    pub installation: InstallationId,
     /// The registration id for libsignal, as in its bundles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,

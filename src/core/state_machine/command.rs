@@ -7,7 +7,7 @@
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
     AccessKeyHash, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, HashedAccessKey,
-    IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, TimestampMs,
+    IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq, SignalRegistrationId, TimestampMs,
     UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
@@ -516,8 +516,8 @@ pub enum RestoreStep {
     /// Erases the user who has this name in the backup. This step must come after all `Put` steps.
     Erase {
         user: UserId,
-        /// The lowest registration id that the next owner of the name may get.
-        next_registration: RegistrationId,
+        /// The lowest installation id that the next owner of the name may get.
+        next_installation: InstallationId,
     },
 }
 

@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, LogIndex,
-    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, SignalRegistrationId, SignedPreKeyId,
-    TimestampMs, UnixSeconds, UserId, key::IdentityKey, limits::UPLOAD_MAX, plural,
+    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, InstallationId,
+    LogIndex, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId, SignedPreKeyId, TimestampMs,
+    UnixSeconds, UserId, key::IdentityKey, limits::UPLOAD_MAX, plural,
 };
 use serde::{Deserialize, Serialize};
 
@@ -45,9 +45,9 @@ pub enum Outcome {
     SplitAdvanced(Ownership),
     /// The user was erased, now or earlier.
     Erased {
-        /// All registration ids of the erased user are below this one. A later user with the same
+        /// All installation ids of the erased user are below this one. A later user with the same
         /// name gets only ids at or above it.
-        next_registration: RegistrationId,
+        next_installation: InstallationId,
     },
     /// The access key was stored, now or earlier.
     AccessKeyPut,
@@ -144,7 +144,7 @@ pub struct Fetched {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bundle {
     pub device: DeviceId,
-    pub registration: RegistrationId,
+    pub installation: InstallationId,
     pub info: DeviceInfo,
     /// The result for each requested kind, in the order of the request.
     pub one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult)>,
@@ -364,8 +364,8 @@ impl core::fmt::Display for Malformed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccountKeyReset {
     pub device: DeviceId,
-    /// The approval is for this registration, and ends with it.
-    pub registration: RegistrationId,
+    /// The approval is for this installation, and ends with it.
+    pub installation: InstallationId,
     /// The log time from which the device may replace the key.
     pub at: TimestampMs,
     /// The same moment as wall-clock time.
@@ -375,7 +375,7 @@ pub struct AccountKeyReset {
 /// What a device or its backend needs to decide which keys to publish.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceSummary {
-    pub registration: RegistrationId,
+    pub installation: InstallationId,
     pub identity_key: IdentityKey,
     pub registration_id: Option<SignalRegistrationId>,
     pub access_key: Option<HashedAccessKey>,
@@ -430,7 +430,7 @@ pub struct UserView {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceView {
     pub device: DeviceId,
-    pub registration: RegistrationId,
+    pub installation: InstallationId,
     pub info: DeviceInfo,
     pub authentication_key: ByteString,
     /// Signature of the identity key over the authentication key.

@@ -236,7 +236,7 @@ pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFaul
         touch(DeviceKey(user, entry.device).to_bytes())?;
         let pools = fetch.kinds.iter().filter_map(|kind| entry.pool(*kind));
         for pool in pools.filter(|pool| pool.count() > 0) {
-            touch(PreKeyChunkKey::at(user, entry.registration, pool.kind, pool.head).to_bytes())?;
+            touch(PreKeyChunkKey::at(user, entry.installation, pool.kind, pool.head).to_bytes())?;
         }
     }
 
@@ -272,7 +272,7 @@ fn summary(
     }
 
     Ok(Some(DeviceSummary {
-        registration: entry.registration,
+        installation: entry.installation,
         reusable_keys: list.reusable_keys.then(|| record.info.clone()),
         identity_key: record.info.identity_key,
         registration_id: record.info.registration_id,
@@ -344,7 +344,7 @@ fn view(
     let record = device(state, user, entry.device)?;
     Ok(DeviceView {
         device: entry.device,
-        registration: entry.registration,
+        installation: entry.installation,
         info: record.info,
         authentication_key: record.authentication_key,
         authentication_signature: record.authentication_signature,

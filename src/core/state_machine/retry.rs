@@ -1,6 +1,6 @@
 //! What a fetch has taken from the pools. A shard remembers it, so that retries get the same keys.
 
-use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, UserId, key::OneTimePreKey};
+use oncekey_types::{DeviceId, InstallationId, PreKeyKind, UserId, key::OneTimePreKey};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::{IdempotencyTag, UserTag};
@@ -35,7 +35,7 @@ pub struct Retry {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Issued {
     pub(crate) device: DeviceId,
-    pub(crate) registration: RegistrationId,
+    pub(crate) installation: InstallationId,
     /// The result for each requested kind. An issued key is given by its position in its pool.
     pub(crate) one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult<u64>)>,
 }

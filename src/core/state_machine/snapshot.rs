@@ -394,9 +394,9 @@ mod tests {
         let chunk =
             to_bytes(&PreKeyChunk { expires: None, keys: OneTimePreKey::samples(1, 1..=8) });
         let keys = (0..count).map(|number| {
-            let registration = oncekey_types::RegistrationId(1);
+            let installation = oncekey_types::InstallationId(1);
             let kind = oncekey_types::PreKeyKind::X25519;
-            PreKeyChunkKey { user: crate::digest::user(&user), registration, kind, number }
+            PreKeyChunkKey { user: crate::digest::user(&user), installation, kind, number }
                 .to_bytes()
         });
         keys.map(|key| (key, chunk.clone())).collect()

@@ -103,7 +103,7 @@ fn records_of(key: Vec<u8>, mark: &Unswept) -> Result<Scan, ApplyFault> {
     let after = |key: &[u8]| [key, &[0]].concat();
     let after_mark = after(&key);
     Ok(Scan::of([
-        PreKeyChunkKey::up_to(mark.user, mark.last_registration),
+        PreKeyChunkKey::up_to(mark.user, mark.last_installation),
         used_key(0)..after(&used_key(0xff)),
         key..after_mark,
     ]))

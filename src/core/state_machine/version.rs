@@ -33,7 +33,7 @@ impl ClusterVersion {
     pub const SUPPORTED: Self = Self::FIRST;
 
     /// A later version that only test builds have. Its rules change what registrations and fetches
-    /// write: the registration ids of a new user begin at 1000, and idempotency records last one
+    /// write: the installation ids of a new user begin at 1000, and idempotency records last one
     /// millisecond longer.
     #[cfg(any(test, feature = "test-util"))]
     pub const TEST: Self = Self(Self::SUPPORTED.0 + 1);

@@ -44,13 +44,13 @@ numeric_id! {
     DeviceId(u32)
 }
 numeric_id! {
-    /// A registration of a device. Unique within the user; each new registration gets a higher one.
+    /// An installation of a device. Unique within the user; each new installation gets a higher one.
     #[derive(Debug)]
-    RegistrationId(u32)
+    InstallationId(u32)
 }
 numeric_id! {
     /// The number that libsignal calls a device's registration id. The device chooses it, whereas
-    /// the servers assign a [`RegistrationId`].
+    /// the servers assign an [`InstallationId`].
     #[derive(Debug)]
     SignalRegistrationId(u32)
 }
@@ -58,8 +58,8 @@ numeric_id! {
 impl SignalRegistrationId {
     /// Derives the id for a device that registered without one. It is never zero, and fits the 14
     /// bits that libsignal's sealed sender has for it.
-    pub fn derived_from(registration: RegistrationId) -> Self {
-        Self(registration.0.saturating_sub(1) % 0x3fff + 1)
+    pub fn derived_from(installation: InstallationId) -> Self {
+        Self(installation.0.saturating_sub(1) % 0x3fff + 1)
     }
 }
 

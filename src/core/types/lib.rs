@@ -39,7 +39,7 @@ pub use access_key::{AccessKey, AccessKeyHash, HashedAccessKey};
 pub use backup::{BackupId, InvalidBackupId};
 pub use bytes::ByteString;
 pub use ids::{
-    DeviceId, Epoch, LogIndex, NodeId, OneTimePreKeyId, RegistrationId, Seq, ShardId,
+    DeviceId, Epoch, InstallationId, LogIndex, NodeId, OneTimePreKeyId, Seq, ShardId,
     SignalRegistrationId, SignedPreKeyId,
 };
 pub use kind::{PreKeyKind, UnknownPreKeyKind};

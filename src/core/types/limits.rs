@@ -45,7 +45,7 @@ pub const WRITE_TIME_BEHIND_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60
 
 /// Devices of one user.
 pub const DEVICES_PER_USER_MAX: usize = 32;
-/// How many removed or replaced registrations are remembered for one user, before the oldest is
+/// How many removed or replaced installations are remembered for one user, before the oldest is
 /// dropped.
 pub const REMOVED_DEVICES_MAX: usize = 128;
 /// How many identity keys and account keys are remembered for the erased users with one user hash,
@@ -80,7 +80,7 @@ pub const IDENTITY_KEY_MAX_BYTES: usize = 2592;
 /// rest for certificates.
 pub const KEY_PACKAGE_MAX_BYTES: usize = 32 * 1024;
 /// Total length of the KeyPackages that one fetch could take from the devices of a user, in bytes.
-/// For each device we count the largest KeyPackage that its registration has uploaded, once per
+/// For each device we count the largest KeyPackage that its installation has uploaded, once per
 /// cipher suite. The limit bounds the memory of a fetch, and also the record of a device, which
 /// holds its last-resort KeyPackages.
 pub const KEY_PACKAGES_PER_FETCH_MAX_BYTES: usize = 192 * 1024;
@@ -123,12 +123,12 @@ pub const OVERFLOW_CALLERS_MAX: usize = 256;
 pub const BACKUP_PAUSE_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The latest epoch that a restore may start, in Unix milliseconds (the year 2065). After a
-/// restore, the 32-bit registration ids continue from the epoch in seconds, so a clock that is far
+/// restore, the 32-bit installation ids continue from the epoch in seconds, so a clock that is far
 /// ahead could otherwise exhaust them.
 pub const EPOCH_MAX: u64 = 3_000_000_000_000;
 /// Registration ids that a restore skips per account: more than the account can have used since the
 /// backup.
-pub const RESTORE_REGISTRATIONS_SKIPPED: u32 = 1 << 16;
+pub const RESTORE_INSTALLATIONS_SKIPPED: u32 = 1 << 16;
 /// Entries of the transparency log that one step adds.
 pub const TLOG_BATCH_MAX: usize = 256;
 /// Total length of the records in one command of a restore in bytes.

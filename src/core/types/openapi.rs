@@ -11,9 +11,9 @@ use utoipa::{
 };
 
 use crate::{
-    AccessKeyHash, BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, LogIndex, NodeId,
-    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, ShardId, SignalRegistrationId,
-    SignedPreKeyId, TimestampMs, UnixSeconds, UserId, limits,
+    AccessKeyHash, BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, InstallationId, LogIndex,
+    NodeId, OneTimePreKeyId, PreKeyKind, Seq, ShardId, SignalRegistrationId, SignedPreKeyId,
+    TimestampMs, UnixSeconds, UserId, limits,
 };
 
 macro_rules! numbers {
@@ -37,13 +37,13 @@ numbers! {
     NodeId(u64) = "A node of the cluster.";
     ShardId(u16) = "A shard.";
     DeviceId(u32) = "A device of a user.";
-    RegistrationId(u32) = "An installation of a device; grows with every new one.";
+    InstallationId(u32) = "An installation of a device; grows with every new one.";
     SignalRegistrationId(u32) = "The registration id of libsignal. The device chooses it.";
     SignedPreKeyId(u32) = "A signed prekey of a device.";
     OneTimePreKeyId(u32) = "A one-time or last-resort prekey. Each kind of each device has its own ids.";
     LogIndex(u64) = "A position in the log of a shard.";
     Epoch(u64) = "The epoch of a cluster; each restore from a backup starts a higher one.";
-    Seq(u64) = "Sequence number of a write; grows with every new one.";
+    Seq(u64) = "The position of a device list in its user's chain of lists, from 1.";
     TimestampMs(u64) = "Unix milliseconds.";
     UnixSeconds(u64) = "Unix seconds.";
 }

@@ -8,7 +8,7 @@ use std::{
     rc::Rc,
 };
 
-use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, TimestampMs};
+use oncekey_types::{DeviceId, InstallationId, PreKeyKind, TimestampMs};
 
 use crate::history::record::{
     Bundle, Call, Counts, Digest, Issue, Opk, Outcome, Publish, Spk, Upload,
@@ -19,8 +19,8 @@ pub(super) struct Account<'a> {
     /// If set, the bundles of all other devices are ignored.
     only: Option<DeviceId>,
     devices: BTreeMap<DeviceId, Device<'a>>,
-    /// The last registration that a bundle has shown of each device that was removed or replaced.
-    former: BTreeMap<DeviceId, RegistrationId>,
+    /// The last installation that a bundle has shown of each device that was removed or replaced.
+    former: BTreeMap<DeviceId, InstallationId>,
     /// The time of the latest removal of each device.
     removed: BTreeMap<DeviceId, TimestampMs>,
     /// The devices that are removed at some time. The answer to a retry may lack them.
@@ -30,7 +30,7 @@ pub(super) struct Account<'a> {
 #[derive(Clone, Debug)]
 struct Device<'a> {
     /// Unknown until a bundle shows it.
-    registration: Option<RegistrationId>,
+    installation: Option<InstallationId>,
     identity: Digest,
     /// The time of the publish that has registered it.
     installed: TimestampMs,
@@ -170,8 +170,8 @@ impl<'a> Account<'a> {
         let is_ever_removed = self.removals.contains(&bundle.device);
         let device = self.device(bundle.device)?;
 
-        let may_be_later = match device.registration {
-            Some(registration) => registration < bundle.registration,
+        let may_be_later = match device.installation {
+            Some(installation) => installation < bundle.installation,
             None => device.identity != bundle.identity || is_ever_removed,
         };
         if may_be_later && bundle.opk == Issue::Withheld {
@@ -181,18 +181,18 @@ impl<'a> Account<'a> {
             return Ok(true);
         }
 
-        let is_first_bundle = device.registration.is_none();
-        let registration = *device.registration.get_or_insert(bundle.registration);
-        expect("registration", &registration, &bundle.registration)?;
-        if Some(registration) <= former {
-            return Err("the number of the registration does not grow".to_owned());
+        let is_first_bundle = device.installation.is_none();
+        let installation = *device.installation.get_or_insert(bundle.installation);
+        expect("installation", &installation, &bundle.installation)?;
+        if Some(installation) <= former {
+            return Err("the number of the installation does not grow".to_owned());
         }
         Ok(device.take(bundle)? || is_first_bundle)
     }
 
     fn discard(&mut self, id: DeviceId) {
-        let registration = self.devices.remove(&id).and_then(|device| device.registration);
-        self.former.extend(registration.map(|registration| (id, registration)));
+        let installation = self.devices.remove(&id).and_then(|device| device.installation);
+        self.former.extend(installation.map(|installation| (id, installation)));
     }
 
     fn device(&mut self, id: DeviceId) -> Result<&mut Device<'a>, String> {
@@ -203,7 +203,7 @@ impl<'a> Account<'a> {
 impl<'a> Device<'a> {
     fn new(identity: Digest, spk: Spk, time: TimestampMs) -> Self {
         Self {
-            registration: None,
+            installation: None,
             identity,
             installed: time,
             spk,

@@ -62,7 +62,7 @@ fn is_same(first: &Outcome, second: &Outcome, is_removed: impl Fn(DeviceId) -> b
         (Outcome::Fetched { bundles, .. }, Outcome::Fetched { bundles: other_bundles, .. }) => {
             let is_later = |(first, second): (&Bundle, &Bundle)| {
                 let spk = if first.spk.0 < second.spk.0 { first.spk } else { second.spk };
-                let is_new = first.registration < second.registration;
+                let is_new = first.installation < second.installation;
                 (is_new && second.opk == Issue::Withheld) || *first == Bundle { spk, ..*second }
             };
             let pool = |bundle: &Bundle| (bundle.device, bundle.kind);

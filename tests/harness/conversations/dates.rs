@@ -38,7 +38,7 @@ impl DateChecked {
         if !self.is_skewed() {
             return Ok(());
         }
-        let problem = Problem::new(Code::SignatureExpired, "the cluster's clock is wrong");
+        let problem = Problem::new(Code::RequestSignatureExpired, "the cluster's clock is wrong");
         let failure = AttemptFailure::Problem(problem);
         Err(CallError::Refused { failure, attempts: Attempts::default() })
     }

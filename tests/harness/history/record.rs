@@ -8,7 +8,7 @@ use oncekey_api::{
     prekey::{PreKey, SignedPreKey},
 };
 use oncekey_types::{
-    DeviceId, IdempotencyKey, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId,
+    DeviceId, IdempotencyKey, InstallationId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind,
     ShardId, SignedPreKeyId, TimestampMs, UserId,
     key::{IdentityKey, IdentityKind},
 };
@@ -220,7 +220,7 @@ pub struct Place {
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
     pub device: DeviceId,
-    pub registration: RegistrationId,
+    pub installation: InstallationId,
     pub identity: Digest,
     pub spk: Spk,
     #[serde(default, skip_serializing_if = "is_x25519")]

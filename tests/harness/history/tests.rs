@@ -1,7 +1,7 @@
 use std::{fs, io, path::PathBuf, time::Duration};
 
 use oncekey_types::{
-    DeviceId, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, SignedPreKeyId,
+    DeviceId, InstallationId, NodeId, OneTimePreKeyId, PreKeyKind, SignedPreKeyId,
 };
 use tempfile::TempDir;
 
@@ -32,7 +32,7 @@ fn fetch(request: &str) -> Call {
 fn fetched(id: u32) -> Outcome {
     let bundle = Bundle {
         device: DeviceId(1),
-        registration: RegistrationId(1),
+        installation: InstallationId(1),
         identity: Digest([1; 16]),
         spk: Spk(SignedPreKeyId(1), Digest([2; 16])),
         kind: PreKeyKind::X25519,

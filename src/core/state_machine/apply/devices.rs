@@ -1,12 +1,12 @@
 //! Registers and removes devices.
 //!
-//! A publish registers a device, and each of its installations gets a new registration id.
+//! A publish registers a device, and each of its installations gets a new installation id.
 //!
 //! A device is *listed* if it is on the user's signed device list, or the user has no list. An
 //! unlisted device never prevents a listed one from registering: the listed device can take over
 //! its device id, or evict it from a full account.
 
-use oncekey_types::{DeviceId, RegistrationId, UnixSeconds, UserId};
+use oncekey_types::{DeviceId, InstallationId, UnixSeconds, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -106,11 +106,11 @@ impl<S: StateRead> Machine<'_, S> {
             }
         }
 
-        let registration =
-            account.next_registration.ok_or(Refusal::TooManyDevices { limit: u32::MAX })?;
+        let installation =
+            account.next_installation.ok_or(Refusal::TooManyDevices { limit: u32::MAX })?;
         let entry = DeviceEntry {
             device: new.device,
-            registration,
+            installation,
             pools: Vec::new(),
             last_active: self.wall.to_seconds(),
             signed_prekey_expires: UnixSeconds(0),
@@ -120,7 +120,7 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(Accepted { entry, evicted })
     }
 
-    /// Adds the `entry` of a new registration to the account, which the caller writes.
+    /// Adds the `entry` of a new installation to the account, which the caller writes.
     pub(super) fn add_device(
         &mut self,
         user: &UserId,
@@ -144,7 +144,7 @@ impl<S: StateRead> Machine<'_, S> {
             self.add_tombstone(user, evicted, record.times.latest.next())?;
         }
 
-        account.next_registration = entry.registration.0.checked_add(1).map(RegistrationId);
+        account.next_installation = entry.installation.0.checked_add(1).map(InstallationId);
         account.set_device(entry);
         self.meta.is_used = true;
         self.count_devices(user, account.devices.len())
@@ -206,12 +206,12 @@ impl<S: StateRead> Machine<'_, S> {
         let position = account.position(device).map_err(|_| missing(Kind::Account))?;
         let entry = account.devices.remove(position);
         self.records.delete(&DeviceKey(user, device));
-        self.end_registration(user, account, record, &entry)
+        self.end_installation(user, account, record, &entry)
     }
 
-    /// Deletes the pools of a registration that is removed or replaced, and cancels any account key
+    /// Deletes the pools of an installation that is removed or replaced, and cancels any account key
     /// reset that it has begun.
-    pub(super) fn end_registration(
+    pub(super) fn end_installation(
         &mut self,
         user: &UserId,
         account: &mut Account,

@@ -10,7 +10,7 @@
 //! for one entry.
 //!
 //! After an erasure, somebody else may register under the same name. We call the successive users
-//! of a name its *owners*. The registration ids of a name only grow, from one owner to the next and
+//! of a name its *owners*. The installation ids of a name only grow, from one owner to the next and
 //! across restores, so a single id separates the erased owners from all later ones. An erasure
 //! returns that id, and a restore uses it to tell whether a backup has the erased owner or a later
 //! one.
@@ -19,9 +19,9 @@
 //! queue. The log gets its next entry for the name when the next owner registers, as after a reset
 //! of the account key.
 
-use oncekey_types::{ByteString, RegistrationId, UserHash, UserId, limits::POOL_MAX};
+use oncekey_types::{ByteString, InstallationId, UserHash, UserId, limits::POOL_MAX};
 
-use super::{CommandError, Machine, restore::first_registration, rights::check_authentication};
+use super::{CommandError, Machine, restore::first_installation, rights::check_authentication};
 use crate::{
     ApplyFault,
     command::{Erase, Token},
@@ -55,15 +55,15 @@ impl<S: StateRead> Machine<'_, S> {
         // From here on the command is accepted.
         self.erase_once(user, erasure)?;
 
-        // Answer with a registration id that is above all ids of the erased owner, and not above
+        // Answer with an installation id that is above all ids of the erased owner, and not above
         // any id of the next owner. Normally that is `first`, the id with which a new account would
         // start. But by the time of a retry, the next owner may have registered, and a restore may
         // then have raised `first` above that owner's ids. So we take that owner's oldest id if it
         // is lower.
-        let first = self.new_account(user)?.next_registration.unwrap_or(RegistrationId(u32::MAX));
+        let first = self.new_account(user)?.next_installation.unwrap_or(InstallationId(u32::MAX));
         let owner = self.records.read(&AccountRecordKey(user))?;
-        let next_registration = owner.map_or(first, |owner| first.min(owner.oldest_registration()));
-        Ok(Outcome::Erased { next_registration })
+        let next_installation = owner.map_or(first, |owner| first.min(owner.oldest_installation()));
+        Ok(Outcome::Erased { next_installation })
     }
 
     /// Erases the current owner of the name, unless this `erasure` was applied before.
@@ -88,10 +88,10 @@ impl<S: StateRead> Machine<'_, S> {
             let keyed = |tag| digest::erased_key(user, tag);
             erased.identities.extend(self.identities(user, &account)?.into_iter().map(keyed));
 
-            // The next owner continues this owner's registration ids, and the count of account key
+            // The next owner continues this owner's installation ids, and the count of account key
             // resets. Deleting the device list counts as one more reset.
-            let both = erased.next_registration.zip(account.next_registration);
-            erased.next_registration = both.map(|(earlier, own)| earlier.max(own));
+            let both = erased.next_installation.zip(account.next_installation);
+            erased.next_installation = both.map(|(earlier, own)| earlier.max(own));
             let resets = account.resets.saturating_add(account.list.is_some().into());
             erased.resets = erased.resets.max(resets);
 
@@ -116,24 +116,24 @@ impl<S: StateRead> Machine<'_, S> {
         self.records.read(&AccountRecordKey(user))?.map_or_else(|| self.new_account(user), Ok)
     }
 
-    /// Returns an empty account. Its registration ids start above those of the name's erased
+    /// Returns an empty account. Its installation ids start above those of the name's erased
     /// owners, and above those that the cluster used before it was restored.
     fn new_account(&mut self, user: &UserId) -> Result<Account, ApplyFault> {
         // The counters hold for all names with this hash, because the record may have lost the
         // name. A sweep would delete the used keys of an account that began at its old owner's id.
         let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
-        let Erased { next_registration, resets, .. } = erased.unwrap_or_default();
-        let first = first_registration(self.meta.origin.epoch());
+        let Erased { next_installation, resets, .. } = erased.unwrap_or_default();
+        let first = first_installation(self.meta.origin.epoch());
         #[cfg(any(test, feature = "test-util"))]
         let first = if self.meta.version >= crate::ClusterVersion::TEST {
-            first.max(oncekey_types::RegistrationId(1000))
+            first.max(oncekey_types::InstallationId(1000))
         } else {
             first
         };
 
-        let next_registration = next_registration.map(|next| next.max(first));
-        let first_registration = next_registration.unwrap_or(RegistrationId(u32::MAX));
-        Ok(Account { next_registration, first_registration, resets, ..Account::default() })
+        let next_installation = next_installation.map(|next| next.max(first));
+        let first_installation = next_installation.unwrap_or(InstallationId(u32::MAX));
+        Ok(Account { next_installation, first_installation, resets, ..Account::default() })
     }
 
     /// Refuses an identity key or an account key that an erased owner of the name had.
@@ -173,7 +173,7 @@ impl<S: StateRead> Machine<'_, S> {
                 let chunks = pool.chunks();
                 if let Some(left) = chunks_left.checked_sub(chunks.end - chunks.start) {
                     chunks_left = left;
-                    self.delete_chunks(user, entry.registration, pool.kind, chunks);
+                    self.delete_chunks(user, entry.installation, pool.kind, chunks);
                 }
                 self.records.delete(&PoolIndexKey(user, entry.device, pool.kind));
             }

@@ -120,9 +120,9 @@ impl<S: StateRead> Machine<'_, S> {
         let requested = |entry: &&mut DeviceEntry| command.includes(entry.device);
 
         for entry in account.devices.iter_mut().filter(requested) {
-            let DeviceEntry { device, registration, .. } = *entry;
+            let DeviceEntry { device, installation, .. } = *entry;
             for pool in entry.pools.iter_mut().filter(|pool| command.kinds.contains(&pool.kind)) {
-                if !self.begins_with_expired(user, registration, pool)? {
+                if !self.begins_with_expired(user, installation, pool)? {
                     continue;
                 }
                 if cleanup.keys + pool.count() as usize > CLEANED_KEYS_MAX {
@@ -133,7 +133,7 @@ impl<S: StateRead> Machine<'_, S> {
                 // Keys that expire have a chunk each, so positions and chunk numbers are the same.
                 let waiting = self.waiting_keys(user, device, pool)?;
                 let head = pool.head + count_expired(&waiting, self.wall.to_seconds()) as u64;
-                self.delete_chunks(user, registration, pool.kind, pool.head..head);
+                self.delete_chunks(user, installation, pool.kind, pool.head..head);
                 pool.head = head;
                 cleanup.keys += waiting.len();
             }
@@ -218,7 +218,7 @@ impl<S: StateRead> Machine<'_, S> {
         };
         let one_time_prekeys = pools.into_iter().map(take_key).collect();
 
-        Issued { device: entry.device, registration: entry.registration, one_time_prekeys }
+        Issued { device: entry.device, installation: entry.installation, one_time_prekeys }
     }
 
     /// Whether the response has a bundle for this device: it was requested, and has not expired.

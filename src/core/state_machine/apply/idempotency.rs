@@ -144,7 +144,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// Builds the response to a retry, which is never refused. A device that was removed since the
     /// first attempt is left out, even if no device remains. A device with a new installation
     /// gets no one-time prekeys in its bundle, even if they are required, because the prekeys that
-    /// the first attempt took belong to the device's old registration.
+    /// the first attempt took belong to the device's old installation.
     pub(super) fn answer_retry(
         &mut self,
         user: &UserId,
@@ -154,8 +154,8 @@ impl<S: StateRead> Machine<'_, S> {
 
         taken.issued.retain_mut(|issued| {
             let Some(entry) = account.entry(issued.device) else { return false };
-            if entry.registration != issued.registration {
-                issued.registration = entry.registration;
+            if entry.installation != issued.installation {
+                issued.installation = entry.installation;
                 issued.withhold_keys();
             }
             true
@@ -250,14 +250,14 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
         issued: &Issued,
     ) -> Result<Bundle, ApplyFault> {
-        let Issued { device, registration, ref one_time_prekeys } = *issued;
+        let Issued { device, installation, ref one_time_prekeys } = *issued;
         let info = self.records.read_with(&DeviceKey(user, device), Device::info_of)?;
         let info = info.ok_or_else(|| missing(Kind::Device))?;
 
         let one_time_prekeys = one_time_prekeys.iter().map(|&(kind, ref result)| {
             let result = match *result {
                 OneTimePreKeyResult::Issued(position) => {
-                    OneTimePreKeyResult::Issued(self.key_at(user, registration, kind, position)?)
+                    OneTimePreKeyResult::Issued(self.key_at(user, installation, kind, position)?)
                 }
                 OneTimePreKeyResult::Exhausted => OneTimePreKeyResult::Exhausted,
                 OneTimePreKeyResult::Withheld => OneTimePreKeyResult::Withheld,
@@ -269,7 +269,7 @@ impl<S: StateRead> Machine<'_, S> {
         let entry = account.entry(device).ok_or_else(|| missing(Kind::Device))?;
         let keys_left = entry.keys_left();
         let is_abandoned = entry.is_abandoned(self.wall.to_seconds());
-        Ok(Bundle { device, registration, info, one_time_prekeys, keys_left, is_abandoned })
+        Ok(Bundle { device, installation, info, one_time_prekeys, keys_left, is_abandoned })
     }
 
     /// Ends a batch that had this number of `commands`: appends its record to the queue, and
@@ -358,13 +358,13 @@ impl<S: StateRead> Machine<'_, S> {
     /// chunks.
     fn delete_emptied_chunks(&mut self, taken: &Taken) {
         let user = taken.params.user;
-        for &Issued { registration, ref one_time_prekeys, .. } in &taken.issued {
+        for &Issued { installation, ref one_time_prekeys, .. } in &taken.issued {
             for &(kind, ref result) in one_time_prekeys {
                 if let OneTimePreKeyResult::Issued(position) = *result
                     && (position + 1).is_multiple_of(chunk_keys(kind))
                 {
                     let number = position / chunk_keys(kind);
-                    self.records.delete(&PreKeyChunkKey { user, registration, kind, number });
+                    self.records.delete(&PreKeyChunkKey { user, installation, kind, number });
                 }
             }
         }

@@ -6,7 +6,7 @@
 //! If the account key is lost, the application's account system can approve a device to continue
 //! the chain with a new key. That is a *reset*. If other devices on the old list are still
 //! registered, the reset takes effect only after a waiting period, in which they can object by
-//! removing the approved device. The approval holds for one registration of that device only, so
+//! removing the approved device. The approval holds for one installation of that device only, so
 //! the device cannot continue the reset by registering again after its removal.
 //!
 //! A list may skip positions of the chain. The cluster loses the newest lists when it is restored
@@ -126,11 +126,11 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         let signer = self.signer(&command.user, &command.by)?;
-        let DeviceEntry { device, registration, .. } = signer.ok_or(Refusal::AccountKeyMismatch)?;
+        let DeviceEntry { device, installation, .. } = signer.ok_or(Refusal::AccountKeyMismatch)?;
 
-        // Continue this registration's pending reset, or begin one if the token approves that.
+        // Continue this installation's pending reset, or begin one if the token approves that.
         let now = self.now();
-        let approved = account.account_key_reset.filter(|reset| reset.registration == registration);
+        let approved = account.account_key_reset.filter(|reset| reset.installation == installation);
         let mut account_key_reset = match approved {
             Some(approved) => approved,
             None if command.by.token == Token::AccountKeyReset => {
@@ -139,7 +139,7 @@ impl<S: StateRead> Machine<'_, S> {
                 };
                 AccountKeyReset {
                     device,
-                    registration,
+                    installation,
                     at: after_wait(now),
                     date: after_wait(self.wall),
                 }

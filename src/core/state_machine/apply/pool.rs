@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use oncekey_types::{
-    DeviceId, PreKeyKind, RegistrationId, UnixSeconds, UserId, key::OneTimePreKey,
+    DeviceId, InstallationId, PreKeyKind, UnixSeconds, UserId, key::OneTimePreKey,
 };
 
 use super::Machine;
@@ -61,7 +61,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(());
         }
 
-        let registration = entry.registration;
+        let installation = entry.installation;
         let kind = history.kind;
         let cursor = entry.pool_mut(kind);
 
@@ -69,7 +69,7 @@ impl<S: StateRead> Machine<'_, S> {
         let mut expires = expires.iter().copied();
         let mut rest = keys;
         while !rest.is_empty() {
-            let key = PreKeyChunkKey::at(user, registration, kind, cursor.tail);
+            let key = PreKeyChunkKey::at(user, installation, kind, cursor.tail);
             let offset = cursor.tail % chunk_keys(kind);
             let mut chunk = match offset {
                 0 => PreKeyChunk { expires: expires.next(), keys: Vec::new() },
@@ -99,7 +99,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn truncate_pool(
         &mut self,
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         cursor: &mut Cursor,
         tail: u64,
     ) -> Result<(), ApplyFault> {
@@ -112,14 +112,14 @@ impl<S: StateRead> Machine<'_, S> {
         // If the new tail is in the middle of a chunk, shorten that chunk.
         let staying = usize::try_from(tail % chunk_keys(kind)).unwrap_or(usize::MAX);
         if staying > 0 {
-            let key = PreKeyChunkKey::at(user, registration, kind, tail);
+            let key = PreKeyChunkKey::at(user, installation, kind, tail);
             let mut chunk = self.records.read(&key)?.ok_or_else(|| missing(Kind::PreKeyChunk))?;
             chunk.keys.truncate(staying);
             self.records.write(&key, &chunk);
         }
 
         let emptied = tail.div_ceil(chunk_keys(kind))..cursor.chunks().end;
-        self.delete_chunks(user, registration, kind, emptied);
+        self.delete_chunks(user, installation, kind, emptied);
         cursor.tail = tail;
         Ok(())
     }
@@ -129,33 +129,33 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn swap_remove_key(
         &mut self,
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         cursor: &mut Cursor,
         position: u64,
     ) -> Result<(), ApplyFault> {
         let kind = cursor.kind;
-        let key = PreKeyChunkKey::at(user, registration, kind, position);
+        let key = PreKeyChunkKey::at(user, installation, kind, position);
         let mut chunk = self.records.read(&key)?.unwrap_or_default();
         let offset = usize::try_from(position % chunk_keys(kind)).unwrap_or(usize::MAX);
         let removed = chunk.keys.get_mut(offset).ok_or_else(|| missing(Kind::PreKeyChunk))?;
 
         // A key that expires has a chunk of its own, which holds its date.
         let last = cursor.tail - 1;
-        *removed = self.key_at(user, registration, kind, last)?;
+        *removed = self.key_at(user, installation, kind, last)?;
         if kind.has_expiry() {
-            let moved = self.records.read(&PreKeyChunkKey::at(user, registration, kind, last))?;
+            let moved = self.records.read(&PreKeyChunkKey::at(user, installation, kind, last))?;
             chunk.expires = moved.and_then(|moved| moved.expires);
         }
         self.records.write(&key, &chunk);
 
-        self.truncate_pool(user, registration, cursor, last)
+        self.truncate_pool(user, installation, cursor, last)
     }
 
     /// Whether the first key of a pool is [too old](is_too_old). It reads at most two keys.
     pub(super) fn begins_with_expired(
         &mut self,
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         pool: &Cursor,
     ) -> Result<bool, ApplyFault> {
         if !pool.kind.has_expiry() || pool.count() == 0 {
@@ -164,7 +164,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         let now = self.wall.to_seconds();
         let mut expires = |position| -> Result<_, ApplyFault> {
-            let chunk = PreKeyChunkKey::at(user, registration, pool.kind, position);
+            let chunk = PreKeyChunkKey::at(user, installation, pool.kind, position);
             let expires = self.records.read_with(&chunk, PreKeyChunk::expires_of)?;
             Ok(expires.ok_or_else(|| missing(Kind::PreKeyChunk))?)
         };
@@ -190,11 +190,11 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn key_at(
         &mut self,
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         kind: PreKeyKind,
         position: u64,
     ) -> Result<OneTimePreKey, ApplyFault> {
-        let chunk = PreKeyChunkKey::at(user, registration, kind, position);
+        let chunk = PreKeyChunkKey::at(user, installation, kind, position);
         let offset = position % chunk_keys(kind);
         let key = self.records.read_with(&chunk, |bytes| PreKeyChunk::key_at(bytes, offset))?;
         Ok(key.ok_or_else(|| missing(Kind::PreKeyChunk))?)
@@ -210,7 +210,7 @@ impl<S: StateRead> Machine<'_, S> {
         for pool in &entry.pools {
             let waiting = self.waiting_keys(user, entry.device, pool)?;
             self.forget_keys(user, account, waiting.iter().map(|key| key.tag));
-            self.delete_chunks(user, entry.registration, pool.kind, pool.chunks());
+            self.delete_chunks(user, entry.installation, pool.kind, pool.chunks());
             self.records.delete(&PoolIndexKey(user, entry.device, pool.kind));
         }
         Ok(())
@@ -219,13 +219,13 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn delete_chunks(
         &mut self,
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         kind: PreKeyKind,
         numbers: Range<u64>,
     ) {
         let user = digest::user(user);
         for number in numbers {
-            self.records.delete(&PreKeyChunkKey { user, registration, kind, number });
+            self.records.delete(&PreKeyChunkKey { user, installation, kind, number });
         }
     }
 }

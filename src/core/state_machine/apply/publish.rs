@@ -151,7 +151,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         if let Some((record, entry)) = &ending {
-            self.end_registration(user, &mut account, record, entry)?;
+            self.end_installation(user, &mut account, record, entry)?;
         }
         if is_new {
             account.authentication = Some(match command.signed {
@@ -273,8 +273,8 @@ impl<S: StateRead> Machine<'_, S> {
         };
         let record = Device {
             info,
-            first_registration: stored
-                .map_or(accepted.entry.registration, |stored| stored.first_registration),
+            first_installation: stored
+                .map_or(accepted.entry.installation, |stored| stored.first_installation),
             histories: Vec::new(),
             authentication_key: new.authentication_key,
             authentication_signature: signature,
@@ -386,16 +386,16 @@ impl<S: StateRead> Machine<'_, S> {
         }
         self.forget_keys(user, account, change.forgotten);
 
-        let registration = draft.entry.registration;
+        let installation = draft.entry.installation;
         let cursor = draft.entry.pool_mut(change.kind);
-        self.delete_chunks(user, registration, change.kind, change.expired);
+        self.delete_chunks(user, installation, change.kind, change.expired);
 
         // Emptying the pool at once saves reading its keys.
         if change.dropped.len() == cursor.count() as usize {
-            self.truncate_pool(user, registration, cursor, cursor.head)?;
+            self.truncate_pool(user, installation, cursor, cursor.head)?;
         } else {
             for offset in change.dropped {
-                self.swap_remove_key(user, registration, cursor, cursor.head + offset as u64)?;
+                self.swap_remove_key(user, installation, cursor, cursor.head + offset as u64)?;
             }
         }
 

@@ -28,7 +28,7 @@
 //! users during a restore, the split and the restore would wait for each other forever. A split
 //! moves restored records like any others.
 
-use oncekey_types::{Epoch, RegistrationId, UserHash, UserId, limits};
+use oncekey_types::{Epoch, InstallationId, UserHash, UserId, limits};
 
 use super::{CommandError, Machine, check};
 use crate::{
@@ -106,8 +106,8 @@ impl<S: StateRead> Machine<'_, S> {
                         return Err(Refusal::EpochMismatch { given: epoch, current }.into());
                     }
                     RestoreStep::Put(records) => self.put(records)?,
-                    RestoreStep::Erase { user, next_registration } => {
-                        self.erase_again(user, *next_registration)?;
+                    RestoreStep::Erase { user, next_installation } => {
+                        self.erase_again(user, *next_installation)?;
                     }
                     RestoreStep::End => {
                         self.meta.origin = ShardOrigin::Restored { backup, epoch, signature };
@@ -137,16 +137,16 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Erases a user who is in the backup but was erased after it was taken. `next` is the
-    /// registration id that the original erasure returned.
-    fn erase_again(&mut self, user: &UserId, next: RegistrationId) -> Result<(), ApplyFault> {
+    /// installation id that the original erasure returned.
+    fn erase_again(&mut self, user: &UserId, next: InstallationId) -> Result<(), ApplyFault> {
         self.erase_once(user, digest::erasure_in_restore(user, self.meta.origin.epoch()))?;
 
-        // The registration ids of the next user with this name must start at `next` or above. A
+        // The installation ids of the next user with this name must start at `next` or above. A
         // later restore takes lower ids for those of the erased user, and would erase the new user
         // too.
         let key = ErasedKey(UserHash::of(user));
         let mut erased = self.records.read(&key)?.unwrap_or_default();
-        erased.next_registration = erased.next_registration.map(|known| known.max(next));
+        erased.next_installation = erased.next_installation.map(|known| known.max(next));
         self.records.write(&key, &erased);
         Ok(())
     }
@@ -220,7 +220,7 @@ impl<S: StateRead> Machine<'_, S> {
                 }
                 BackupRecord::Erased(hash, mut erased) => {
                     let epoch = self.meta.origin.epoch();
-                    erased.next_registration = skip_registrations(erased.next_registration, epoch);
+                    erased.next_installation = skip_installations(erased.next_installation, epoch);
                     erased.resets = 0;
                     self.records.write(&ErasedKey(hash), &erased);
                 }
@@ -230,7 +230,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 }
 
-/// The account with empty pools and with registration ids that no cluster has used.
+/// The account with empty pools and with installation ids that no cluster has used.
 fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     for pool in account.devices.iter_mut().flat_map(|entry| &mut entry.pools) {
         *pool = Cursor { has_had_keys: pool.has_had_keys, ..Cursor::empty(pool.kind) };
@@ -245,21 +245,21 @@ fn restored_account(mut account: Account, epoch: Epoch) -> Account {
     // The transparency log starts empty in a new epoch, so the count of resets starts again too.
     account.resets = 0;
 
-    account.next_registration = skip_registrations(account.next_registration, epoch);
+    account.next_installation = skip_installations(account.next_installation, epoch);
     account
 }
 
-/// Where registration ids continue in `epoch` if they were at `next` in the backup.
-fn skip_registrations(next: Option<RegistrationId>, epoch: Epoch) -> Option<RegistrationId> {
-    let skipped = next?.0.checked_add(limits::RESTORE_REGISTRATIONS_SKIPPED)?;
-    Some(RegistrationId(skipped).max(first_registration(epoch)))
+/// Where installation ids continue in `epoch` if they were at `next` in the backup.
+fn skip_installations(next: Option<InstallationId>, epoch: Epoch) -> Option<InstallationId> {
+    let skipped = next?.0.checked_add(limits::RESTORE_INSTALLATIONS_SKIPPED)?;
+    Some(InstallationId(skipped).max(first_installation(epoch)))
 }
 
-/// Returns the first registration id of an account that is created in `epoch`: the time of the
+/// Returns the first installation id of an account that is created in `epoch`: the time of the
 /// restore in seconds. It is that high because the old cluster may have had an account of the same
 /// name that is not in the backup.
-pub(super) fn first_registration(epoch: Epoch) -> RegistrationId {
-    RegistrationId(u32::try_from(epoch.0 / 1000).unwrap_or(u32::MAX).max(1))
+pub(super) fn first_installation(epoch: Epoch) -> InstallationId {
+    InstallationId(u32::try_from(epoch.0 / 1000).unwrap_or(u32::MAX).max(1))
 }
 
 fn restored(origin: ShardOrigin) -> Outcome {

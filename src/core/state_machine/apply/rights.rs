@@ -78,7 +78,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         // Only a device in charge may register without a token. Otherwise a device that was added
         // with a stolen token could keep registering after that token has expired, and use up the
-        // user's registration ids.
+        // user's installation ids.
         if by.token == Token::Missing && !self.is_by_device_in_charge(user, account, by)? {
             return Err(Refusal::TokenRequired.into());
         }
@@ -243,7 +243,7 @@ impl<S: StateRead> Machine<'_, S> {
         for entry in &account.devices {
             devices.push((entry, self.device_record(user, entry.device)?));
         }
-        devices.sort_by_key(|(_, record)| record.first_registration);
+        devices.sort_by_key(|(_, record)| record.first_installation);
         Ok(devices)
     }
 }

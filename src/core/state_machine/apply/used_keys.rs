@@ -110,7 +110,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// Leaves the used keys and chunks of an erased `account` to the next [sweep](crate::sweep).
     pub(super) fn mark_for_sweep(&mut self, user: &UserId, account: &Account) {
         let mark =
-            Unswept { user: digest::user(user), last_registration: account.last_registration() };
+            Unswept { user: digest::user(user), last_installation: account.last_installation() };
         self.records.write(&UnsweptKey(account.tag(user)), &mark);
         self.meta.sweeps.marked += 1;
     }

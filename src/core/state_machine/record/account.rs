@@ -5,11 +5,11 @@
 //! record once, however many devices there are. The device list has its own record, because a fetch
 //! needs only the list's sequence number.
 //!
-//! An account outlasts its devices, so that registration ids never repeat. Only an erasure deletes
+//! An account outlasts its devices, so that installation ids never repeat. Only an erasure deletes
 //! it.
 
 use oncekey_types::{
-    AccessKeyHash, DeviceId, HashedAccessKey, PreKeyKind, RegistrationId, Seq, TimestampMs,
+    AccessKeyHash, DeviceId, HashedAccessKey, InstallationId, PreKeyKind, Seq, TimestampMs,
     UnixSeconds, UserId, key::SignedPreKey,
 };
 use serde::{Deserialize, Serialize};
@@ -31,11 +31,11 @@ pub(crate) struct Account {
     pub(crate) devices: Vec<DeviceEntry>,
     /// How the devices authenticate, or `None` until the first device has decided that.
     pub(crate) authentication: Option<Authentication>,
-    /// Id of the next registration; `None` when all ids are used up.
-    pub(crate) next_registration: Option<RegistrationId>,
-    /// Id of the first registration, which tells this account from those of the name's other
+    /// Id of the next installation; `None` when all ids are used up.
+    pub(crate) next_installation: Option<InstallationId>,
+    /// Id of the first installation, which tells this account from those of the name's other
     /// owners.
-    pub(crate) first_registration: RegistrationId,
+    pub(crate) first_installation: InstallationId,
     /// The sequence number of the user's device list. `None` if the user has no list, and so no
     /// account key.
     pub(crate) list: Option<Seq>,
@@ -73,8 +73,8 @@ pub(crate) enum Authentication {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DeviceEntry {
     pub(crate) device: DeviceId,
-    /// The current registration.
-    pub(crate) registration: RegistrationId,
+    /// The current installation.
+    pub(crate) installation: InstallationId,
     /// The device's pools, at most one of each kind.
     pub(crate) pools: Vec<Cursor>,
     /// When its last write was accepted, by a leader's wall clock.
@@ -86,7 +86,7 @@ pub(crate) struct DeviceEntry {
     /// if the user has no list. The one-time prekeys of unlisted devices are not handed out, and
     /// this flag saves a fetch from reading the list.
     pub(crate) is_listed: bool,
-    /// The length of the largest KeyPackage of this registration in bytes.
+    /// The length of the largest KeyPackage of this installation in bytes.
     pub(crate) largest_key_package: u64,
 }
 
@@ -139,21 +139,21 @@ impl DeviceEntry {
 impl Account {
     /// The tag under which the used keys of this account of `user` are stored.
     pub(crate) fn tag(&self, user: &UserId) -> AccountTag {
-        AccountTag::of(user, self.first_registration)
+        AccountTag::of(user, self.first_installation)
     }
 
-    /// Returns the lowest registration id among the user's devices, or the last id that was
+    /// Returns the lowest installation id among the user's devices, or the last id that was
     /// assigned if there are none. After an erasure, somebody else can register under the same
     /// name, and gets higher ids. So this id distinguishes the current user from earlier and later
     /// users of the name.
-    pub(crate) fn oldest_registration(&self) -> RegistrationId {
-        let oldest = self.devices.iter().map(|entry| entry.registration).min();
-        oldest.unwrap_or(self.last_registration())
+    pub(crate) fn oldest_installation(&self) -> InstallationId {
+        let oldest = self.devices.iter().map(|entry| entry.installation).min();
+        oldest.unwrap_or(self.last_installation())
     }
 
-    /// Returns the last registration id that was assigned.
-    pub(crate) fn last_registration(&self) -> RegistrationId {
-        RegistrationId(self.next_registration.map_or(u32::MAX, |next| next.0).saturating_sub(1))
+    /// Returns the last installation id that was assigned.
+    pub(crate) fn last_installation(&self) -> InstallationId {
+        InstallationId(self.next_installation.map_or(u32::MAX, |next| next.0).saturating_sub(1))
     }
 
     /// Whether the user has a device or a device list. Otherwise a read reports the user as
@@ -181,7 +181,7 @@ impl Account {
 
     /// Whether the device with this `entry` is about to replace the account key.
     pub(crate) fn is_resetting_account_key(&self, entry: &DeviceEntry) -> bool {
-        self.account_key_reset.is_some_and(|reset| reset.registration == entry.registration)
+        self.account_key_reset.is_some_and(|reset| reset.installation == entry.installation)
     }
 
     /// Inserts a device or replaces its entry.
@@ -198,8 +198,8 @@ impl Default for Account {
         Self {
             devices: Vec::new(),
             authentication: None,
-            next_registration: Some(RegistrationId(1)),
-            first_registration: RegistrationId(1),
+            next_installation: Some(InstallationId(1)),
+            first_installation: InstallationId(1),
             list: None,
             resets: 0,
             tlog_number: None,

@@ -1,7 +1,7 @@
 //! The record of a device. It holds the device's identity key, its signed and last-resort prekeys,
 //! and the times of its writes. One-time prekeys are in `pool`.
 
-use oncekey_types::{ByteString, DeviceId, PreKeyKind, RegistrationId, TimestampMs, UserId};
+use oncekey_types::{ByteString, DeviceId, InstallationId, PreKeyKind, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyReader, KeyWriter, Kind, first_fields};
@@ -14,9 +14,9 @@ pub(crate) struct Device {
     /// The keys that go into every bundle. This field must stay first, because a fetch decodes
     /// nothing else.
     pub(crate) info: DeviceInfo,
-    /// The device's first registration since it was last removed.
-    pub(crate) first_registration: RegistrationId,
-    /// A history for each kind of prekey that this registration has uploaded.
+    /// The device's first installation since it was last removed.
+    pub(crate) first_installation: InstallationId,
+    /// A history for each kind of prekey that this installation has uploaded.
     pub(crate) histories: Vec<History>,
     /// Empty if the device does not sign its requests.
     pub(crate) authentication_key: ByteString,
@@ -82,7 +82,7 @@ impl Device {
     }
 }
 
-/// The history of a registration's uploads of one kind. Fetches do not need it, so it is not stored
+/// The history of an installation's uploads of one kind. Fetches do not need it, so it is not stored
 /// in the account with the pool's cursor.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {

@@ -11,7 +11,7 @@
 //! are bounded, so erasing one name can push out the tags of another.
 
 use oncekey_types::{
-    RegistrationId, UserHash, UserId,
+    InstallationId, UserHash, UserId,
     limits::{ERASED_KEYS_MAX, ERASURES_REMEMBERED_MAX, RESTORE_PUT_MAX_BYTES},
 };
 use serde::{Deserialize, Serialize};
@@ -30,8 +30,8 @@ pub(crate) struct Erased {
     pub(crate) erasures: Newest<ErasedTag, ERASURES_REMEMBERED_MAX>,
     /// The tags of the erased users' identity keys and account keys.
     pub(crate) identities: Newest<ErasedTag, ERASED_KEYS_MAX>,
-    /// The first registration id of the name's next owner. `None` when all ids are used up.
-    pub(crate) next_registration: Option<RegistrationId>,
+    /// The first installation id of the name's next owner. `None` when all ids are used up.
+    pub(crate) next_installation: Option<InstallationId>,
     /// The value at which the next owner's [`resets`](super::account::Account::resets) start. It is
     /// higher than the value that any device list of the erased user had. So the transparency log's
     /// proof for a list of the erased user is never mistaken for a proof for the next owner's list.
@@ -67,7 +67,7 @@ impl Default for Erased {
             names: Newest::default(),
             erasures: Newest::default(),
             identities: Newest::default(),
-            next_registration: Some(RegistrationId(1)),
+            next_installation: Some(InstallationId(1)),
             resets: 0,
         }
     }

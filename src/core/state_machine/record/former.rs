@@ -1,4 +1,4 @@
-//! What is remembered of a user's registrations that were removed or replaced. Fetches do not need
+//! What is remembered of a user's installations that were removed or replaced. Fetches do not need
 //! this data, so it is stored apart from the account.
 
 use oncekey_types::{DeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
@@ -41,7 +41,7 @@ impl FormerDevices {
         self.0.iter().map(|former| former.identity)
     }
 
-    /// Remembers a registration that is being removed or replaced.
+    /// Remembers an installation that is being removed or replaced.
     pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
         let identity_key = &record.info.identity_key;
         let installation = digest::installation(device, identity_key, &record.authentication_key);

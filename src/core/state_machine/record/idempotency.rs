@@ -61,7 +61,7 @@ pub(crate) struct Taken {
 }
 
 /// Upper bound of an encoded [`Issued`]: 16 bytes for each kind, and 16 for the device and its
-/// registration.
+/// installation.
 const ISSUED_MAX_BYTES: usize = 16 * PREKEY_KINDS_MAX + 16;
 /// Upper bound of an encoded [`Taken`] and its tag. The parameters may name each device and kind.
 const TAKEN_MAX_BYTES: usize = 64

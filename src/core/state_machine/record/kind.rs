@@ -27,7 +27,7 @@ pub enum Kind {
     CallerOverflow = 0x0e,
     /// Work that the target of a split defers until all records of the moving users have arrived.
     PendingIngest = 0x0f,
-    /// What is remembered of a user's registrations that have ended.
+    /// What is remembered of a user's installations that have ended.
     FormerDevices = 0x10,
     /// The name of a user who is in the queue for the transparency log.
     QueuedName = 0x11,

@@ -11,10 +11,10 @@
 //! | prefix | kind | key | value |
 //! |---|---|---|---|
 //! | 0x01 | meta | – | log time, cluster version, queue of idempotency records, origin, the hashes that the shard owns |
-//! | 0x02 | account | user | devices with the cursors of their pools, next registration id, position of the device list, hash of the access key, rate limits |
+//! | 0x02 | account | user | devices with the cursors of their pools, next installation id, position of the device list, hash of the access key, rate limits |
 //! | 0x03 | device list | user | the signed device list |
 //! | 0x04 | device | user, device | identity key, signed and last-resort prekeys, the times of its writes |
-//! | 0x05 | prekey chunk | tag of the user, registration, kind, number | up to eight one-time prekeys of the pool |
+//! | 0x05 | prekey chunk | tag of the user, installation, kind, number | up to eight one-time prekeys of the pool |
 //! | 0x06 | idempotency | number | which one-time prekeys the fetches of a batch took |
 //! | 0x07 | used key | tag of the account, tag of the prekey | whether it is a one-time prekey |
 //! | 0x08 | tlog queue | number | the hash of a user whose device list the transparency log may lack |
@@ -25,14 +25,14 @@
 //! | 0x0d | tlog listed | label | what the map commits to, and after how many resets |
 //! | 0x0e | caller overflow | user | the callers' token buckets that do not fit in the account |
 //! | 0x0f | pending ingest | part | retries and queued users that wait for the last part of an ingest, and the keys of its chunks |
-//! | 0x10 | former devices | user | the device ids, the hashes of the keys and the last write times of registrations that have ended |
+//! | 0x10 | former devices | user | the device ids, the hashes of the keys and the last write times of installations that have ended |
 //! | 0x11 | queued name | hash, number | the name of the user with this number in the tlog queue |
 //! | 0x12 | erased users | hash | keyed hashes of their identity keys, and the numbers at which the next owner of a name begins |
 //! | 0x13 | net count | – | users and devices that were added here, minus those that were removed here |
 //! | 0x14 | tlog unpublished | – | the device lists whose entries wait for witnesses |
 //! | 0x15 | pool index | user, device, kind | the id, tag, time and expiry of each key in the pool |
 //! | 0x16 | tombstones | tag of the user | the times before which writes are refused, after removals or an erasure |
-//! | 0x17 | unswept | tag of the account | the tag of the user and the last registration of an erased account, whose used keys and chunks must be deleted |
+//! | 0x17 | unswept | tag of the account | the tag of the user and the last installation of an erased account, whose used keys and chunks must be deleted |
 
 pub(crate) mod account;
 pub(crate) mod backup;

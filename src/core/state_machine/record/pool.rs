@@ -11,7 +11,7 @@
 use std::ops::Range;
 
 use oncekey_types::{
-    OneTimePreKeyId, PreKeyKind, RegistrationId, TimestampMs, UnixSeconds, UserId,
+    InstallationId, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
     key::OneTimePreKey,
 };
 use serde::{Deserialize, Serialize};
@@ -82,7 +82,7 @@ pub(crate) struct PreKeyChunkKey {
     /// A hash of the user's name. The chunks that expire with an idempotency record must be found
     /// from that record, which has this hash but not the name.
     pub(crate) user: UserTag,
-    pub(crate) registration: RegistrationId,
+    pub(crate) installation: InstallationId,
     pub(crate) kind: PreKeyKind,
     pub(crate) number: u64,
 }
@@ -91,15 +91,15 @@ impl PreKeyChunkKey {
     /// The chunk with the key at this position of a pool.
     pub(crate) fn at(
         user: &UserId,
-        registration: RegistrationId,
+        installation: InstallationId,
         kind: PreKeyKind,
         position: u64,
     ) -> Self {
-        Self { user: digest::user(user), registration, kind, number: position / chunk_keys(kind) }
+        Self { user: digest::user(user), installation, kind, number: position / chunk_keys(kind) }
     }
 
-    /// The keys of all chunks of a `user` whose registration is at most `last`.
-    pub(crate) fn up_to(user: UserTag, last: RegistrationId) -> KeyRange {
+    /// The keys of all chunks of a `user` whose installation is at most `last`.
+    pub(crate) fn up_to(user: UserTag, last: InstallationId) -> KeyRange {
         let start = [&[Kind::PreKeyChunk as u8][..], &user.0].concat();
         let end = [&start[..], &last.0.saturating_add(1).to_be_bytes()].concat();
         start..end
@@ -157,7 +157,7 @@ impl Key for PreKeyChunkKey {
 
     fn write(&self, bytes: &mut KeyWriter<'_>) {
         bytes.raw(&self.user.0);
-        bytes.raw(&self.registration.0.to_be_bytes());
+        bytes.raw(&self.installation.0.to_be_bytes());
         bytes.kind(self.kind);
         bytes.number(self.number);
     }

@@ -5,7 +5,7 @@
 //! always empty. The records of one account share all but their last six bytes, which the state
 //! engine stores only once.
 
-use oncekey_types::{RegistrationId, UserId};
+use oncekey_types::{InstallationId, UserId};
 
 use super::{CorruptRecord, Key, KeyReader, KeyWriter, Kind, Value, corrupt};
 use crate::digest::{self, PreKeyTag, UserTag};
@@ -17,8 +17,8 @@ pub(crate) struct AccountTag([u8; 16]);
 
 impl AccountTag {
     /// The first twelve bytes of the user's tag, which begin with the hash that places the user in
-    /// a shard, and the `first` registration id of the account.
-    pub(crate) fn of(user: &UserId, first: RegistrationId) -> Self {
+    /// a shard, and the `first` installation id of the account.
+    pub(crate) fn of(user: &UserId, first: InstallationId) -> Self {
         let mut bytes = [0; 16];
         bytes[..12].copy_from_slice(&digest::user(user).0[..12]);
         bytes[12..].copy_from_slice(&first.0.to_be_bytes());
@@ -81,8 +81,8 @@ pub(crate) struct UnsweptKey(pub(crate) AccountTag);
 pub(crate) struct Unswept {
     /// The tag under which the chunks of its pools are stored. Some of them may be left, too.
     pub(crate) user: UserTag,
-    /// The chunks of later registrations belong to the next owner of the name.
-    pub(crate) last_registration: RegistrationId,
+    /// The chunks of later installations belong to the next owner of the name.
+    pub(crate) last_installation: InstallationId,
 }
 
 impl super::BincodeValue for Unswept {

@@ -175,7 +175,7 @@ impl ShardMetrics {
 mod tests {
     use oncekey_state_machine::command::DeviceInfo;
     use oncekey_types::{
-        DeviceId, RegistrationId,
+        DeviceId, InstallationId,
         key::{IdentityKey, IdentityKind},
     };
 
@@ -207,7 +207,7 @@ mod tests {
         for is_abandoned in [true, true, false] {
             metrics.count_prekeys(&Bundle {
                 device: DeviceId(1),
-                registration: RegistrationId(1),
+                installation: InstallationId(1),
                 info: info.clone(),
                 one_time_prekeys: vec![(kind, OneTimePreKeyResult::Exhausted)],
                 keys_left: vec![(kind, 0)],

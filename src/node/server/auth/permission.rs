@@ -16,7 +16,7 @@ use oncekey_state_machine::{
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
-use oncekey_types::{CallerId, DeviceId, RegistrationId, UnixSeconds, UserId, key};
+use oncekey_types::{CallerId, DeviceId, InstallationId, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
@@ -251,7 +251,7 @@ impl DevicePermission {
 /// A device's registration, as it was read from the user's shard for one request.
 #[derive(Clone)]
 pub(crate) struct StoredRegistration {
-    pub(crate) registration: RegistrationId,
+    pub(crate) installation: InstallationId,
     pub(crate) identity: key::IdentityKey,
     /// None if only tokens authenticate the device.
     authentication: Option<AuthenticationPublic>,
@@ -290,7 +290,7 @@ impl StoredRegistration {
 
     fn of(stored: &DeviceView) -> Result<Self, KeyError> {
         Ok(Self {
-            registration: stored.registration,
+            installation: stored.installation,
             identity: stored.info.identity_key.clone(),
             authentication: match &stored.authentication_key.0[..] {
                 [] => None,

@@ -162,7 +162,7 @@ pub(crate) fn wrong_key() -> Problem {
 
 fn missing() -> Problem {
     Problem::new(
-        Code::SignatureMissing,
+        Code::RequestSignatureMissing,
         "the headers signature-input and signature are required (RFC 9421); a device that does \
          not sign needs its token or a backend key",
     )
@@ -233,7 +233,7 @@ impl Parameters {
     /// [`SKEW`].
     fn check_time(&self, expected: Expected<'_>) -> Result<(), Problem> {
         let Self { created, expires, .. } = *self;
-        let expired = |detail: String| Err(Problem::new(Code::SignatureExpired, detail));
+        let expired = |detail: String| Err(Problem::new(Code::RequestSignatureExpired, detail));
         if expires <= created || expires - created > LIFETIME_MAX_S {
             return expired(format!("it must be valid for 1 to {LIFETIME_MAX_S} seconds"));
         }

@@ -292,7 +292,7 @@ fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Prob
 mod tests {
     use oncekey_api::bundle::{Bundle, FetchedMany};
     use oncekey_types::{
-        RegistrationId, ShardId, UserId,
+        InstallationId, ShardId, UserId,
         key::{IdentityKey, IdentityKind},
     };
 
@@ -303,7 +303,7 @@ mod tests {
         let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
         let bundle = Bundle {
             device: DeviceId(1),
-            installation: RegistrationId(1),
+            installation: InstallationId(1),
             registration_id: None,
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: vec![7; bytes].into() },
             signed_prekey: None,

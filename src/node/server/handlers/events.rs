@@ -7,7 +7,7 @@
 //! report a change.
 //!
 //! A stream ends when the node shuts down, when its token expires, or when its device's
-//! registration is replaced or removed. It also ends after an hour, so that reconnecting devices
+//! installation is replaced or removed. It also ends after an hour, so that reconnecting devices
 //! spread evenly over the nodes.
 
 use std::{collections::BTreeMap, convert::Infallible, future::pending, sync::Arc, time::Duration};
@@ -26,7 +26,7 @@ use oncekey_state_machine::{
     outcome::{self, DeviceSummary, PoolSummary},
     query::{Listing, Query, QueryResult},
 };
-use oncekey_types::{PreKeyKind, RegistrationId, Seq, SignedPreKeyId, TimestampMs};
+use oncekey_types::{InstallationId, PreKeyKind, Seq, SignedPreKeyId, TimestampMs};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
@@ -68,13 +68,13 @@ pub(crate) async fn events(
     };
     let read = app.node.query(&query, app.write_deadline()).await?;
     let current = match read.answer {
-        QueryResult::Summary(Some(summary)) => summary.registration,
+        QueryResult::Summary(Some(summary)) => summary.installation,
         QueryResult::Summary(None) => return Err(unknown_device(device).into()),
         _ => return Err(internal().into()),
     };
 
     // If another installation has replaced the one that was authenticated, the stream ends at once.
-    let registration = registered.map_or(current, |registered| registered.registration);
+    let installation = registered.map_or(current, |registered| registered.installation);
 
     let screened = screened.map(|Extension(screened)| screened);
     let OpenedStream { permit, closed_another } =
@@ -86,7 +86,7 @@ pub(crate) async fn events(
     let open = Stream {
         watch: app.node.watch(&user),
         query,
-        registration,
+        installation,
         sent: SentEvents::default(),
         remote: None,
         permit,
@@ -104,11 +104,11 @@ struct Stream {
     app: Arc<App>,
     watch: Watch,
     query: Query,
-    /// The registration that the stream is for.
-    registration: RegistrationId,
+    /// The installation that the stream is for.
+    installation: InstallationId,
     sent: SentEvents,
     /// The last answer from the shard's leader. It is set when this node has no replica, or its
-    /// replica lacks the registration.
+    /// replica lacks the installation.
     remote: Option<QueryResult>,
     permit: StreamPermit,
     ends: Instant,
@@ -148,7 +148,7 @@ impl Stream {
     }
 
     /// Reads the device's summary, and returns the text of the events to send now, which may be
-    /// empty. Returns `None` if the stream must end, because the registration is gone or the node
+    /// empty. Returns `None` if the stream must end, because the installation is gone or the node
     /// has a fault.
     async fn pending_events(&mut self) -> Option<String> {
         if let Query::Summary { now, .. } = &mut self.query {
@@ -156,10 +156,10 @@ impl Stream {
         }
 
         let node = &self.app.node;
-        let registration = self.registration;
+        let installation = self.installation;
         let own = |answer| match answer {
             QueryResult::Summary(summary) => {
-                summary.filter(|summary| summary.registration == registration)
+                summary.filter(|summary| summary.installation == installation)
             }
             _ => None,
         };
@@ -167,7 +167,7 @@ impl Stream {
         let local = node.query_local(&self.query).await.ok()?;
         let summary = match local.and_then(|read| own(read.answer)) {
             Some(summary) => summary,
-            // Only the leader can say that the registration is gone. A replica here may be behind.
+            // Only the leader can say that the installation is gone. A replica here may be behind.
             None => match node.query(&self.query, self.app.write_deadline()).await {
                 Ok(read) => {
                     self.remote = Some(read.answer.clone());
@@ -259,7 +259,7 @@ mod tests {
             last_write: TimestampMs(0),
             signs: true,
             account_key_reset: None,
-            registration: RegistrationId(1),
+            installation: InstallationId(1),
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: [1; 32].into() },
             registration_id: None,
             pools,

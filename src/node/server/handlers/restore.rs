@@ -177,9 +177,9 @@ pub(crate) async fn erasures(
         return Err(Problem::new(Code::LimitExceeded, detail).into());
     }
 
-    let steps = erasures.into_iter().map(|Erasure { user, next_registration }| {
+    let steps = erasures.into_iter().map(|Erasure { user, next_installation }| {
         let hash = UserHash::of(&user);
-        let step = RestoreStep::Erase { user, next_registration };
+        let step = RestoreStep::Erase { user, next_installation };
         in_owner(&app, hash, command::Restore { backup, epoch, step })
     });
     try_join_all(steps).await?;

@@ -225,7 +225,7 @@ pub(crate) async fn erase(
     let idempotency_key = extract::idempotency_key_or_random(head)?;
     let command = Command::Erase(Erase { user, idempotency_key, by: token });
     let Routed(route, outcome) = app.commit(command).await?;
-    let Outcome::Erased { next_registration } = outcome else { return Err(internal().into()) };
-    let headers = [(header::NEXT_REGISTRATION, next_registration.0)];
+    let Outcome::Erased { next_installation } = outcome else { return Err(internal().into()) };
+    let headers = [(header::NEXT_INSTALLATION, next_installation.0)];
     Ok(with_route(&route, (StatusCode::NO_CONTENT, headers).into_response()))
 }

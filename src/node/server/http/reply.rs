@@ -90,7 +90,9 @@ fn add_challenge(code: Code, headers: &mut HeaderMap) {
              error_description=\"not valid at this time\""
         }
         Code::ScopeMissing => "Bearer realm=\"oncekey\", error=\"insufficient_scope\"",
-        Code::SignatureMissing | Code::RequestSignatureInvalid | Code::SignatureExpired => {
+        Code::RequestSignatureMissing
+        | Code::RequestSignatureInvalid
+        | Code::RequestSignatureExpired => {
             let accept = HeaderValue::from_static(signature::ACCEPT);
             headers.insert(HeaderName::from_static(names::ACCEPT_SIGNATURE), accept);
             // A 401 must name a scheme; message signatures have none of their own.

@@ -151,7 +151,7 @@ fn signed_parts(
         None if authentication.is_some() || device_list.is_some() || unless_removed => {
             let detail = "only a signed publish has authentication_key, device_list or \
                           unless_removed; sign it, or leave them out";
-            Err(Problem::new(Code::SignatureMissing, detail))
+            Err(Problem::new(Code::RequestSignatureMissing, detail))
         }
         None => Ok(None),
     }

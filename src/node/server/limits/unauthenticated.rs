@@ -51,7 +51,7 @@ impl UnauthenticatedLimit {
         }
 
         match problem.code {
-            Code::TokenMissing | Code::TokenInvalid | Code::SignatureMissing => {
+            Code::TokenMissing | Code::TokenInvalid | Code::RequestSignatureMissing => {
                 self.budget.refuse(wait)
             }
             _ => problem,

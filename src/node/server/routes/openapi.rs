@@ -76,9 +76,9 @@ const BODY_CODES: &[Code] =
 const CLIENT_CODES: &[Code] =
     &[MalformedQuery, TooManyRequests, Internal, Overloaded, ShuttingDown, Timeout];
 const TOKEN_CODES: &[Code] =
-    &[TokenMissing, TokenInvalid, TokenExpired, KeysUnavailable, MalformedHeader];
+    &[TokenMissing, TokenInvalid, TokenExpired, TokenKeysUnavailable, MalformedHeader];
 const SIGNATURE_CODES: &[Code] =
-    &[SignatureMissing, RequestSignatureInvalid, SignatureExpired, MalformedHeader];
+    &[RequestSignatureMissing, RequestSignatureInvalid, RequestSignatureExpired, MalformedHeader];
 
 const TOKEN: &str = "token";
 const ACCESS_KEY: &str = "access_key";

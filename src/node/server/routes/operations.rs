@@ -207,7 +207,7 @@ const PUBLISH: &[Code] = &[
     InsufficientStorage,
 ];
 const IMPORT: &[Code] = &[ImportConflict, EpochChanged, NotReady, NoQuorum, Overloaded];
-const TIMED_WRITE: &[Code] = &[ClockSkew, StaleWrite, SignatureMissing];
+const TIMED_WRITE: &[Code] = &[ClockSkew, StaleWrite, RequestSignatureMissing];
 const DEVICE_LIST: &[Code] = &[
     DeviceListOutOfOrder,
     DeviceListBrokenChain,
@@ -241,11 +241,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
         .summary("Erase a user, and free the name. With an Idempotency-Key, a retry does not erase the name's next owner. \
-               Store the response header Oncekey-Next-Registration with the name: a restore needs both.")
+               Store the response header Oncekey-Next-Installation with the name: a restore needs both.")
         .access(Access::Erase)
         .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
-        .problems(&[&[MalformedHeader, UnknownUser, SignatureMissing]]),
+        .problems(&[&[MalformedHeader, UnknownUser, RequestSignatureMissing]]),
     operation(Get, path::DIAGNOSIS, "diagnosis", handler!(diagnosis::diagnosis))
         .summary("Diagnose why senders can or cannot reach a user: devices, pools, rate limits and the transparency log. \
                Consumes no prekey.")
@@ -454,14 +454,14 @@ pub(crate) static OPERATIONS: &[Operation] = &[
 #[cfg(test)]
 mod tests {
     use oncekey_api::backup::{Erasure, Erasures};
-    use oncekey_types::{RegistrationId, UserId};
+    use oncekey_types::{InstallationId, UserId};
 
     use super::*;
 
     #[test]
     fn a_restore_takes_the_erasures_of_the_longest_names() {
         let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
-        let erasure = Erasure { user, next_registration: RegistrationId(u32::MAX) };
+        let erasure = Erasure { user, next_installation: InstallationId(u32::MAX) };
         let erasures = Erasures { erasures: vec![erasure; Erasures::MAX] };
         let bytes = serde_json::to_vec(&erasures).unwrap().len();
         let operation =

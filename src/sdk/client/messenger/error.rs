@@ -213,7 +213,7 @@ impl Error {
                 Code::TokenMissing | Code::TokenInvalid | Code::TokenExpired | Code::UserMismatch,
             ) => Self::Token(error.into()),
             None if error.has_invalid_token() => Self::Token(error.into()),
-            Some(Code::SignatureExpired) => Self::ClockSkew,
+            Some(Code::RequestSignatureExpired) => Self::ClockSkew,
             _ => Self::Servers { is_retryable: error.is_retryable(), error: error.into() },
         }
     }

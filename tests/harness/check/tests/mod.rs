@@ -3,7 +3,7 @@
 mod splits;
 
 use oncekey_types::{
-    DeviceId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, RegistrationId, ShardId,
+    DeviceId, InstallationId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, ShardId,
     SignedPreKeyId, TimestampMs,
 };
 
@@ -29,8 +29,8 @@ struct Story {
     index: u64,
     user: &'static str,
     /// Of device 1 in the next answers.
-    registration: u32,
-    /// Of the next registrations and answers.
+    installation: u32,
+    /// Of the next installations and answers.
     identity: u8,
     spk: u32,
     /// Of the last write.
@@ -50,7 +50,7 @@ impl Story {
             shard: 0,
             index: 0,
             user: "bob",
-            registration: 1,
+            installation: 1,
             identity: 1,
             spk: 1,
             time: 0,
@@ -110,7 +110,7 @@ impl Story {
 
     /// Device 1 registers with another identity key.
     fn reinstall(&mut self, span: Span, ids: &[u32]) {
-        self.registration += 1;
+        self.installation += 1;
         self.identity += 1;
         self.register(span, 1, ids);
     }
@@ -163,7 +163,7 @@ impl Story {
     fn bundles(&self, keys: &[Option<u32>]) -> Vec<Bundle> {
         let bundles = (0..).zip(keys).map(|(number, key)| Bundle {
             device: DeviceId(1 + number),
-            registration: RegistrationId(self.registration + number),
+            installation: InstallationId(self.installation + number),
             identity: Digest([self.identity; 16]),
             spk: spk(self.spk),
             opk: key.map_or(Issue::Exhausted, |id| Issue::Issued(opks(&[id])[0])),
@@ -346,7 +346,7 @@ fn an_answer_from_the_past_is_found() {
 #[test]
 fn an_answer_that_the_pool_cannot_give_is_found() {
     let mistakes: [fn(&mut Bundle); 6] = [
-        |bundle| bundle.registration = RegistrationId(2),
+        |bundle| bundle.installation = InstallationId(2),
         |bundle| bundle.identity = Digest([2; 16]),
         |bundle| bundle.spk = spk(0),
         |bundle| bundle.opk = Issue::Exhausted,
@@ -423,9 +423,9 @@ fn operations_of_one_entry_come_in_any_order() {
 fn an_order_is_searched_where_the_first_attempt_fails() {
     let story_of = |keys: [Option<u32>; 2]| {
         let mut story = Story::new(&[]);
-        story.registration = 2;
+        story.installation = 2;
         story.register((2, 3), 2, &[1]);
-        story.registration = 1;
+        story.installation = 1;
         story.fetch("a", (4, 5), &[None, Some(1)]);
         // In one entry: the upload, c, the rotation, b.
         story.fetch("c", (6, 20), &[keys[0], None]);
@@ -468,9 +468,9 @@ fn a_registration_that_comes_twice_is_found() {
     let mut story = Story::new(&[1]);
     story.fetch("a", (2, 3), &[Some(1)]);
     story.reinstall((4, 5), &[2]);
-    story.registration = 1;
+    story.installation = 1;
     story.fetch("b", (6, 7), &[Some(2)]);
-    story.breaks(Linearizability, "the number of the registration does not grow");
+    story.breaks(Linearizability, "the number of the installation does not grow");
 }
 
 #[test]
@@ -526,9 +526,9 @@ fn with_a_short_retry_window_a_retry_may_get_another_key_but_none_twice() {
 #[test]
 fn a_fetch_that_took_keys_at_different_times_is_found() {
     let mut story = Story::new(&[1]);
-    story.registration = 2;
+    story.installation = 2;
     story.register((2, 3), 2, &[1]);
-    story.registration = 1;
+    story.installation = 1;
     story.fetch("a", (4, 20), &[Some(1), None]);
     story.fetch("b", (5, 20), &[None, Some(1)]);
     story.breaks(Linearizability, "fetch a");
@@ -564,10 +564,10 @@ fn a_lost_key_is_found_in_an_account_with_many_devices() {
     let story = |last| {
         let mut story = Story::new(&[1, 2]);
         for device in 2..=5 {
-            story.registration = device;
+            story.installation = device;
             story.register((u64::from(device), 9), device, &[1, 2]);
         }
-        story.registration = 1;
+        story.installation = 1;
         story.fetch("a", (10, 11), &[Some(1), Some(1), Some(1), Some(1), Some(last)]);
         story
     };

@@ -17,8 +17,8 @@ def closed_schemas():
     schemas = copy.deepcopy(DOCUMENT["components"]["schemas"])
     for name, schema in schemas.items():
         is_object = schema.pop("additionalProperties", None) is not None
-        # `Members` is only a part of `Problem`.
-        if is_object and name != "Members":
+        # `ProblemExtensions` is only a part of `Problem`.
+        if is_object and name != "ProblemExtensions":
             schema["unevaluatedProperties"] = False
     return schemas
 

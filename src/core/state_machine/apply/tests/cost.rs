@@ -7,8 +7,8 @@
 use std::{cell::Cell, ops::Range, sync::LazyLock};
 
 use oncekey_types::{
-    AccessKeyHash, ByteString, CallerId, DeviceId, HashedAccessKey, IdempotencyKey, LogIndex,
-    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, ByteString, CallerId, DeviceId, HashedAccessKey, IdempotencyKey, InstallationId,
+    LogIndex, OneTimePreKeyId, PreKeyKind, Seq, TimestampMs, UnixSeconds, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
     limits::{KEY_PACKAGES_PER_FETCH_MAX_BYTES, REMOVED_DEVICES_MAX},
 };
@@ -131,7 +131,7 @@ static LARGE: LazyLock<Shard> = LazyLock::new(|| {
         shard.apply(NOW, Command::Fetch(fetch(caller, vec![PreKeyKind::X25519])));
     }
 
-    let account = AccountTag::of(&bob(), RegistrationId(1));
+    let account = AccountTag::of(&bob(), InstallationId(1));
     let used = (0..100_000u32).map(|number| {
         let [a, b, c, d] = number.to_be_bytes();
         (UsedKeyKey(account, PreKeyTag([0, 0, a, b, c, d])).to_bytes(), Some(Vec::new()))

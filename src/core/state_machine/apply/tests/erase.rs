@@ -1,7 +1,7 @@
 //! Erasure. `sequence` has erasures in random histories with splits and restores, and `tlog` their
 //! effect on the log.
 
-use oncekey_types::{CallerId, DeviceId, HashRange, RegistrationId, UserHash, UserId};
+use oncekey_types::{CallerId, DeviceId, HashRange, InstallationId, UserHash, UserId};
 
 use super::{
     invariants::{name_is_in_no_record, records_in},
@@ -32,7 +32,7 @@ fn used_shard() -> Shard {
 }
 
 fn erased_below(next: u32) -> Outcome {
-    Outcome::Erased { next_registration: RegistrationId(next) }
+    Outcome::Erased { next_installation: InstallationId(next) }
 }
 
 fn erased_shard() -> Shard {
@@ -86,7 +86,7 @@ fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
     let late_removal = remove_with(1, Token::Operator);
     let mut shard = erased_shard();
     shard.apply(next_owner(&[1, 2]));
-    assert_eq!(shard.registration(1), Some(RegistrationId(3)));
+    assert_eq!(shard.installation(1), Some(InstallationId(3)));
 
     let of_old_device = registration_of(&listed(1), &[31]);
     assert_eq!(shard.apply(of_old_device.into()), Outcome::Refused(Refusal::SignerMismatch));
@@ -133,7 +133,7 @@ fn another_name_with_the_same_hash_is_not_affected() {
     shard.apply(erase_user(erased.clone(), "a"));
     assert_eq!(shard.apply(register(other.clone())), first);
 
-    // Only the registration ids are shared, so that they rise even if a name is forgotten.
+    // Only the installation ids are shared, so that they rise even if a name is forgotten.
     assert_eq!(shard.apply(erase_user(other.clone(), "a")), erased_below(3));
     for user in [erased, other] {
         name_is_in_no_record(&shard.state, &user);

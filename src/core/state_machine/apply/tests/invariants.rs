@@ -121,13 +121,13 @@ pub(super) fn used_keys(state: &MemoryState, user: &UserId) -> BTreeMap<digest::
 fn each_waiting_key_is_in_its_index_and_is_used(state: &MemoryState) {
     for (user, account) in accounts(state) {
         let mut tags = BTreeSet::new();
-        for DeviceEntry { device, registration, pools, .. } in &account.devices {
+        for DeviceEntry { device, installation, pools, .. } in &account.devices {
             for pool in pools {
                 let index = read(state, &PoolIndexKey(&user, *device, pool.kind));
                 let waiting = index.unwrap_or_default().waiting(pool).expect("enough keys");
 
                 for (position, indexed) in (pool.head..).zip(waiting) {
-                    let chunk = PreKeyChunkKey::at(&user, *registration, pool.kind, position);
+                    let chunk = PreKeyChunkKey::at(&user, *installation, pool.kind, position);
                     let chunk = read(state, &chunk).expect("a chunk");
                     let prekey = &chunk.keys[(position % chunk_keys(pool.kind)) as usize];
                     let stored = (prekey.id, tag(pool.kind, prekey), chunk.expires);
@@ -166,7 +166,7 @@ fn every_record_belongs_to_an_account(state: &MemoryState) {
     let mut indexes = BTreeSet::new();
     let mut owned: BTreeSet<Vec<u8>> = BTreeSet::new();
     for (user, account) in accounts(state) {
-        for &DeviceEntry { device, registration, ref pools, .. } in &account.devices {
+        for &DeviceEntry { device, installation, ref pools, .. } in &account.devices {
             owned.insert(DeviceKey(&user, device).to_bytes());
             for pool in pools {
                 indexes.insert(PoolIndexKey(&user, device, pool.kind).to_bytes());
@@ -174,7 +174,7 @@ fn every_record_belongs_to_an_account(state: &MemoryState) {
                 let kind = pool.kind;
                 owned.extend(
                     pool.chunks().map(|number| {
-                        PreKeyChunkKey { user, registration, kind, number }.to_bytes()
+                        PreKeyChunkKey { user, installation, kind, number }.to_bytes()
                     }),
                 );
             }
@@ -215,9 +215,9 @@ fn every_record_belongs_to_an_account(state: &MemoryState) {
                 if let OneTimePreKeyResult::Issued(position) = *result
                     && position % chunk_keys(kind) == chunk_keys(kind) - 1
                 {
-                    let registration = issued.registration;
+                    let installation = issued.installation;
                     let number = position / chunk_keys(kind);
-                    owned.insert(PreKeyChunkKey { user, registration, kind, number }.to_bytes());
+                    owned.insert(PreKeyChunkKey { user, installation, kind, number }.to_bytes());
                 }
             }
         }

@@ -12,10 +12,10 @@ mod rights;
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, LogIndex,
-    OneTimePreKeyId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds, UserId,
+    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, InstallationId,
+    LogIndex, OneTimePreKeyId, PreKeyKind, Seq, TimestampMs, UnixSeconds, UserId,
     key::{IdentityKind, OneTimePreKey},
-    limits::RESTORE_REGISTRATIONS_SKIPPED,
+    limits::RESTORE_INSTALLATIONS_SKIPPED,
 };
 
 use super::shard::{as_listed, is_same_caller};
@@ -74,8 +74,8 @@ pub(super) struct User {
     pub(super) handed_out: BTreeSet<ByteString>,
     /// The keys that were signed or last-resort prekeys.
     pub(super) reusable: BTreeSet<ByteString>,
-    /// The last registration id.
-    registrations: u32,
+    /// The last installation id.
+    installations: u32,
     resets: u32,
     /// When devices were removed, each with its id. An erasure has none.
     endings: Vec<(Option<DeviceId>, TimestampMs)>,
@@ -89,8 +89,8 @@ pub(super) struct Erased {
     pub(super) erasures: Vec<IdempotencyKey>,
     /// The identity keys and account keys of the erased owners.
     keys: BTreeSet<ByteString>,
-    /// Their last registration id.
-    registrations: u32,
+    /// Their last installation id.
+    installations: u32,
 }
 
 /// An installation of a device.
@@ -98,9 +98,9 @@ pub(super) struct Erased {
 pub(super) struct Device {
     pub(super) keys: ListedDevice,
     info: DeviceInfo,
-    registration: RegistrationId,
-    /// The id and the time of the device's first registration since it was last removed.
-    first: (RegistrationId, TimestampMs),
+    installation: InstallationId,
+    /// The id and the time of the device's first installation since it was last removed.
+    first: (InstallationId, TimestampMs),
     /// When it began, or zero if no earlier installation can have had its device id.
     reinstalled: TimestampMs,
     /// When the installation that it has replaced had last registered.
@@ -216,7 +216,7 @@ impl User {
     fn erase(&mut self, key: &IdempotencyKey, wall: TimestampMs) {
         let mut erased = self.erased.clone();
         erased.erasures.push(key.clone());
-        erased.registrations = self.registrations;
+        erased.installations = self.installations;
 
         let former = self.former.iter().map(|(keys, _)| keys);
         let installations = former.chain(self.devices.values().map(|device| &device.keys));
@@ -228,9 +228,9 @@ impl User {
         let endings = vec![(None, ends.chain(earlier).fold(wall.next(), TimestampMs::max))];
 
         self.delete_lists();
-        let Self { registrations, resets, .. } = *self;
+        let Self { installations, resets, .. } = *self;
         let events = self.events.clone();
-        *self = Self { registrations, resets, endings, erased, events, ..Self::default() };
+        *self = Self { installations, resets, endings, erased, events, ..Self::default() };
     }
 
     fn restore(&mut self) {
@@ -243,10 +243,10 @@ impl User {
         self.account_key_reset = None;
         self.resets = 0;
         if self.has_account() || !self.erased.erasures.is_empty() {
-            self.registrations += RESTORE_REGISTRATIONS_SKIPPED;
+            self.installations += RESTORE_INSTALLATIONS_SKIPPED;
         }
         if !self.erased.erasures.is_empty() {
-            self.erased.registrations += RESTORE_REGISTRATIONS_SKIPPED;
+            self.erased.installations += RESTORE_INSTALLATIONS_SKIPPED;
         }
     }
 }
@@ -306,7 +306,7 @@ impl Device {
         let authentication = self.writes[0].authentication().cloned().unwrap_or_default();
         DeviceView {
             device: self.keys.device,
-            registration: self.registration,
+            installation: self.installation,
             info: self.info.clone(),
             authentication_key: authentication.key,
             authentication_signature: authentication.signature,
@@ -386,12 +386,12 @@ impl Model {
             }
         }
 
-        let mut next = registration_after(user.erased.registrations, self.epoch);
+        let mut next = installation_after(user.erased.installations, self.epoch);
         if user.has_account() {
-            let oldest = user.devices.values().map(|device| device.registration).min();
-            next = next.min(oldest.unwrap_or(RegistrationId(user.registrations)));
+            let oldest = user.devices.values().map(|device| device.installation).min();
+            next = next.min(oldest.unwrap_or(InstallationId(user.installations)));
         }
-        Outcome::Erased { next_registration: next }
+        Outcome::Erased { next_installation: next }
     }
 
     pub(super) fn access_key(&self, user: &UserId) -> Option<HashedAccessKey> {
@@ -413,7 +413,7 @@ impl Model {
             Query::Summary { user, device, list, .. } => {
                 let user = &self.users[user];
                 QueryResult::Summary(user.devices.get(device).map(|device| DeviceSummary {
-                    registration: device.registration,
+                    installation: device.installation,
                     identity_key: device.info.identity_key.clone(),
                     registration_id: device.info.registration_id,
                     access_key: user.access_key,
@@ -455,9 +455,9 @@ impl Model {
     }
 }
 
-/// The registration id that follows the `last` one of a name.
-fn registration_after(last: u32, epoch: Epoch) -> RegistrationId {
-    RegistrationId((last + 1).max((epoch.0 / 1000) as u32))
+/// The installation id that follows the `last` one of a name.
+fn installation_after(last: u32, epoch: Epoch) -> InstallationId {
+    InstallationId((last + 1).max((epoch.0 / 1000) as u32))
 }
 
 fn not_before(time: TimestampMs, earliest: TimestampMs, event: LaterEvent) -> Result<(), Refusal> {

@@ -97,5 +97,5 @@ fn the_device_that_has_been_silent_longest_makes_room_once_it_has_expired() {
     assert_eq!(shard.register(99, &[]), Outcome::Refused(Refusal::TooManyDevices { limit }));
     shard.policy.device_expiry_ms = 5000;
     assert!(matches!(shard.register(99, &[]), Outcome::Published(_)));
-    assert!(shard.registration(limit).is_none() && shard.registration(limit - 1).is_some());
+    assert!(shard.installation(limit).is_none() && shard.installation(limit - 1).is_some());
 }

@@ -1,7 +1,7 @@
 //! The steps of a restore. `sequence` has restores in random histories.
 
 use oncekey_types::{
-    BackupId, Epoch, HashRange, LogIndex, RegistrationId, UserHash,
+    BackupId, Epoch, HashRange, InstallationId, LogIndex, UserHash,
     limits::{EPOCH_MAX, RESTORE_PUT_MAX_BYTES},
 };
 
@@ -69,7 +69,7 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     assert_eq!(new.apply(late.into()), refused(other), "the old cluster may have issued them");
 
     assert_eq!(added(&new.register(2, &[6])), 1);
-    assert_eq!(new.registration(2), Some(RegistrationId(1_790_000_000)));
+    assert_eq!(new.installation(2), Some(InstallationId(1_790_000_000)));
     assert_eq!(new.fetch("alice", "b"), [0, 6]);
 }
 
@@ -222,7 +222,7 @@ fn a_split_goes_on_during_a_restore_and_moves_what_is_restored() {
 }
 
 pub(super) fn erase_step(next: u32) -> Command {
-    step(RestoreStep::Erase { user: user(), next_registration: RegistrationId(next) })
+    step(RestoreStep::Erase { user: user(), next_installation: InstallationId(next) })
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
 
     assert_eq!(added(&new.register(2, &[1])), 1);
     assert_eq!(new.apply(erase_step(next)), done(EPOCH));
-    assert_eq!(new.registration(2), Some(RegistrationId(next)));
+    assert_eq!(new.installation(2), Some(InstallationId(next)));
 }
 
 #[test]

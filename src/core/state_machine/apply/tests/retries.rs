@@ -78,7 +78,7 @@ fn keys(fetched: &Fetched) -> Vec<(DeviceId, &OneTimePreKeyResult)> {
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Remove(u32),
-    /// For the first time, after a removal, or in place of the current registration.
+    /// For the first time, after a removal, or in place of the current installation.
     Register(u32),
     /// A device list names only this device.
     List(u8),
@@ -150,13 +150,13 @@ fn after_any_three_changes_a_retry_gets_what_is_left_of_its_first_answer() {
             let story = format!("{request:?} after {:?}", &changes[..step.into()]);
             let Outcome::Fetched(again) = &outcome else { panic!("{story}: {outcome:?}") };
             assert_eq!((again.repeated, again.index), (true, LogIndex(3)), "{story}");
-            // Devices 1 and 2 began with the registrations 1 and 2, and gave their key 1.
+            // Devices 1 and 2 began with the installations 1 and 2, and gave their key 1.
             let left = [1, 2].into_iter().filter_map(|device| {
-                let registration = shard.registration(device)?;
-                Some((device, registration, u32::from(registration.0 == device)))
+                let installation = shard.installation(device)?;
+                Some((device, installation, u32::from(installation.0 == device)))
             });
             let got = again.bundles.iter().zip(issued(&outcome));
-            let got = got.map(|(bundle, id)| (bundle.device.0, bundle.registration, id));
+            let got = got.map(|(bundle, id)| (bundle.device.0, bundle.installation, id));
             assert_eq!(got.collect::<Vec<_>>(), left.collect::<Vec<_>>(), "{story}");
             assert!(shard.state.records().eq(before.records()), "{story} changed the state");
         }

@@ -72,13 +72,13 @@ fn devices_that_are_not_on_the_device_list_do_not_keep_out_one_that_is() {
     assert_eq!(shard.register(50, &[1]), full, "device 50 is not on the list");
     shard.apply(put_list(2, &[1, 50, 60]));
     assert!(matches!(shard.register(50, &[1]), Outcome::Published(_)));
-    assert_eq!(shard.registration(devices), None, "the newest of the others made room");
+    assert_eq!(shard.installation(devices), None, "the newest of the others made room");
 
     // The same with the list that the registration brings.
     let mut brings_list = registration(51, &[1]);
     brings_list.signed.as_mut().unwrap().device_list = Some(device_list(3, &[1, 50, 51]));
     shard.publish(brings_list);
-    let left: Vec<u32> = (1..=60).filter(|device| shard.registration(*device).is_some()).collect();
+    let left: Vec<u32> = (1..=60).filter(|device| shard.installation(*device).is_some()).collect();
     assert_eq!(left, (1..=devices - 2).chain([50, 51]).collect::<Vec<_>>());
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use oncekey_types::{
-    CallerId, DeviceId, IdempotencyKey, LogIndex, PreKeyKind, RegistrationId, Seq,
+    CallerId, DeviceId, IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq,
     SignalRegistrationId, TimestampMs, UnixSeconds, UserHash, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
 };
@@ -125,8 +125,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn registration(&self, device: u32) -> Option<RegistrationId> {
-        self.summary(device).map(|summary| summary.registration)
+    pub(super) fn installation(&self, device: u32) -> Option<InstallationId> {
+        self.summary(device).map(|summary| summary.installation)
     }
 
     /// The number of records of this `kind`.

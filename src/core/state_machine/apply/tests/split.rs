@@ -72,7 +72,7 @@ fn a_later_rule_stays_in_effect_under_a_leader_that_knows_less_and_after_a_split
     source.version = ClusterVersion::FIRST;
     let mut target = moved(source, hash(&user()) + 1);
     target.register(1, &[]);
-    assert_eq!(target.registration(1), Some(oncekey_types::RegistrationId(1000)));
+    assert_eq!(target.installation(1), Some(oncekey_types::InstallationId(1000)));
 }
 
 #[test]

@@ -379,11 +379,11 @@ proptest! {
             theft.play(next);
         }
         theft.token = Token::Missing;
-        let registered = theft.devices().iter().map(|view| view.registration).max();
+        let registered = theft.devices().iter().map(|view| view.installation).max();
         for next in &afterwards {
             theft.play(next);
         }
-        prop_assert!(theft.devices().iter().all(|view| Some(view.registration) <= registered));
+        prop_assert!(theft.devices().iter().all(|view| Some(view.installation) <= registered));
         prop_assert_eq!(theft.device(LEFT), left);
         prop_assert_eq!(theft.shard.view().unwrap().device_list, list);
         if has_list {

@@ -193,7 +193,7 @@ impl KeyRing {
             // invalid.
             Err(Unverified::UnknownKey) if is_loading || self.inner.error.read().is_some() => {
                 let detail = "the node cannot load them; try another node, or retry later";
-                Err(Problem::new(Code::KeysUnavailable, detail))
+                Err(Problem::new(Code::TokenKeysUnavailable, detail))
             }
             Err(why) => Err(token.refusal(why)),
         }

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use oncekey_api::diagnosis::FindingSeverity::{self, Error, Note, Warning};
 use oncekey_state_machine::outcome::AccountKeyReset;
-use oncekey_types::{DeviceId, PreKeyKind, RegistrationId, Seq, TimestampMs, UnixSeconds};
+use oncekey_types::{DeviceId, InstallationId, PreKeyKind, Seq, TimestampMs, UnixSeconds};
 
 use super::*;
 
@@ -86,7 +86,7 @@ impl Case {
 
 const ACCOUNT_KEY_RESET: AccountKeyReset = AccountKeyReset {
     device: DeviceId(2),
-    registration: RegistrationId(2),
+    installation: InstallationId(2),
     at: TimestampMs(0),
     date: TimestampMs(0),
 };

@@ -58,7 +58,7 @@ async fn only_a_listed_device_sets_the_key_and_only_with_a_later_time() {
     let short = put(bob, 2).edit(|body| body["hash"] = key(2).to_text().into());
     let device_token = world.issuer.device_token("bob", 1);
     let cases = vec![
-        case("a token", put(bob, 2).bearer(&device_token), "signature_missing"),
+        case("a token", put(bob, 2).bearer(&device_token), "request_signature_missing"),
         case("a holder", put(bob, 2).header(HEADER, &key(1).to_text()), "malformed_header"),
         case("another device", put(bob, 2).signed(&thief), "request_signature_invalid"),
         case("an unlisted device", put(&thief, 2).signed(&thief), "device_not_listed"),

@@ -65,7 +65,7 @@ async fn a_first_registration_needs_the_users_token_and_a_signature_of_the_key_i
         case(
             "not signed",
             unsigned.bearer(&world.issuer.device_token("carol", 1)),
-            "signature_missing",
+            "request_signature_missing",
         ),
         case("another key", by_other, "request_signature_invalid"),
     ];
@@ -95,7 +95,11 @@ async fn a_token_that_names_a_device_is_enough_for_that_device_only() {
 
     let cases = vec![
         case("by an unknown key", phone.publish(1).signed(&phone), "token_missing"),
-        case("a registration", phone.register(1).bearer(&token("carol", 1)), "signature_missing"),
+        case(
+            "a registration",
+            phone.register(1).bearer(&token("carol", 1)),
+            "request_signature_missing",
+        ),
     ];
     world.refuse_all(cases).await;
 }
@@ -216,7 +220,7 @@ async fn a_device_whose_clock_is_minutes_off_is_served_and_one_further_off_learn
         (now + 8 * 3600 + 30, "your clock is 480 minutes ahead"),
     ] {
         let reply = world.node.send(at(created)).await;
-        assert_eq!(reply.problem_code(), "signature_expired");
+        assert_eq!(reply.problem_code(), "request_signature_expired");
         assert!(reply.body.contains(detail), "{reply:?}");
     }
 }
@@ -225,8 +229,12 @@ async fn a_device_whose_clock_is_minutes_off_is_served_and_one_further_off_learn
 fn bad_signatures(request: &Request, bob: &Device) -> Vec<Case> {
     let now = now().0;
     let mut cases = vec![
-        case("none", request.clone(), "signature_missing"),
-        case("input alone", request.clone().signed(bob).without("Signature"), "signature_missing"),
+        case("none", request.clone(), "request_signature_missing"),
+        case(
+            "input alone",
+            request.clone().signed(bob).without("Signature"),
+            "request_signature_missing",
+        ),
     ];
     let mut add = |name, code, edit: &dyn Fn(&mut Signing)| {
         let request = request.clone().signed_with(bob, |signing| edit(signing));
@@ -276,7 +284,7 @@ fn bad_signatures(request: &Request, bob: &Device) -> Vec<Case> {
         ("valid for 61 seconds", now, 61),
         ("over before it began", now, 0),
     ] {
-        add(name.into(), "signature_expired", &|signature| {
+        add(name.into(), "request_signature_expired", &|signature| {
             signature.params = params("bob/1", created, valid_s)
         });
     }
@@ -329,7 +337,7 @@ async fn what_a_device_writes_or_reads_needs_its_signature() {
         let other = Device::new("bob", 2).authentication;
         let by_other = request.clone().signed_with(&world.bob, |signing| signing.sign_by(&other));
         let cases = vec![
-            case(of, request, "signature_missing"),
+            case(of, request, "request_signature_missing"),
             case(format!("{of} by another key"), by_other, "request_signature_invalid"),
         ];
         world.refuse_all(cases).await;
@@ -395,7 +403,7 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
     let with_list =
         another.register(0).edit(|body| body["device_list"] = another.first_device_list().0);
     let cases = vec![
-        case("nobody", plain.clone(), "signature_missing"),
+        case("nobody", plain.clone(), "request_signature_missing"),
         case(
             "from before",
             world.bob.unlink_at(now_ms() - 60_000).signed(&world.bob),
@@ -406,9 +414,17 @@ async fn a_device_is_removed_by_itself_by_an_operator_or_by_a_listed_device_when
         case("another device of its user", by(&thief), "removal_not_allowed"),
         case("a list without a token", put(&laptop), "token_missing"),
         case("a list by another user", put(&laptop).bearer(&eve), "user_mismatch"),
-        case("a first list by token alone", put(&thief).bearer(&bobs), "signature_missing"),
-        case("by a later device", put(&thief).signed(&thief).bearer(&bobs), "signature_missing"),
-        case("with a later device", with_list.signed(&another).bearer(&bobs), "signature_missing"),
+        case("a first list by token alone", put(&thief).bearer(&bobs), "request_signature_missing"),
+        case(
+            "by a later device",
+            put(&thief).signed(&thief).bearer(&bobs),
+            "request_signature_missing",
+        ),
+        case(
+            "with a later device",
+            with_list.signed(&another).bearer(&bobs),
+            "request_signature_missing",
+        ),
     ];
     world.refuse_all(cases).await;
 
@@ -475,7 +491,7 @@ async fn in_a_restored_cluster_the_first_device_list_takes_the_same_signature() 
         node.ok(register.signed(device).bearer(&bobs)).await;
     }
     let put = |by: &Device| by.put_first_device_list().signed(by).bearer(&bobs);
-    assert_eq!(node.send(put(&thief)).await.problem_code(), "signature_missing");
+    assert_eq!(node.send(put(&thief)).await.problem_code(), "request_signature_missing");
     node.ok(put(&bob)).await;
 }
 
@@ -519,7 +535,7 @@ async fn a_token_stolen_once_does_not_take_over_an_account() {
     world.node.ok(world.bob.reinstall().signed(&world.bob)).await;
     let cases = vec![
         case("without a token", list(&mut thief), "token_missing"),
-        case("with one", list(&mut thief).bearer(&bobs), "signature_missing"),
+        case("with one", list(&mut thief).bearer(&bobs), "request_signature_missing"),
     ];
     world.refuse_all(cases).await;
 

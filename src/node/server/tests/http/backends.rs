@@ -142,8 +142,9 @@ async fn a_backend_changes_nothing_of_a_user_whose_devices_sign() {
         ("a removal", world.bob.unlink()),
         ("an erasure", Request::new("DELETE", world.bob.user_path())),
     ];
-    let cases = requests
-        .map(|(name, request)| case(name, request.bearer(BACKEND_KEY), "signature_missing"));
+    let cases = requests.map(|(name, request)| {
+        case(name, request.bearer(BACKEND_KEY), "request_signature_missing")
+    });
     world.refuse_all(cases.into()).await;
 
     let access_key = world.bob.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(BACKEND_KEY);
@@ -184,14 +185,22 @@ async fn with_user_tokens_a_token_is_enough_for_every_device_of_its_user_that_do
     }
 
     let cases = vec![
-        case("a device that signs", world.bob.unlink().bearer(&bob), "signature_missing"),
-        case("its keys", world.bob.publish_body(&json!({})).bearer(&bob), "signature_missing"),
+        case("a device that signs", world.bob.unlink().bearer(&bob), "request_signature_missing"),
+        case(
+            "its keys",
+            world.bob.publish_body(&json!({})).bearer(&bob),
+            "request_signature_missing",
+        ),
         case(
             "its access key",
             world.bob.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(&bob),
-            "signature_missing",
+            "request_signature_missing",
         ),
-        case("beside it", Device::new("bob", 2).publish(1).bearer(&bob), "signature_missing"),
+        case(
+            "beside it",
+            Device::new("bob", 2).publish(1).bearer(&bob),
+            "request_signature_missing",
+        ),
     ];
     world.refuse_all(cases).await;
 }

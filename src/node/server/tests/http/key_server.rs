@@ -164,7 +164,7 @@ async fn code(node: &Fixture, issuer: &Issuer) -> String {
 const ACCEPTED: &str = "unknown_user";
 const REFUSED: &str = "token_invalid";
 /// The node cannot know whether the issuer has the token's key.
-const UNDECIDED: &str = "keys_unavailable";
+const UNDECIDED: &str = "token_keys_unavailable";
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -179,7 +179,10 @@ async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() 
     until(async || readiness().await.json()["reasons"][0].to_string().contains(why)).await;
     assert_eq!(node.send(Request::get("/healthz")).await.problem_code(), "not_ready");
     assert_eq!(code(&node, &issuer).await, UNDECIDED);
-    assert_eq!(node.metric(r#"oncekey_client_failures_total{code="keys_unavailable"}"#).await, 1.0);
+    assert_eq!(
+        node.metric(r#"oncekey_client_failures_total{code="token_keys_unavailable"}"#).await,
+        1.0
+    );
     let alarms = async || {
         let cluster = node.ask_admin(Request::get("/v1/cluster")).await.json();
         cluster["alarms"].to_string()

@@ -312,7 +312,7 @@ async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_pu
     }
     let first = carol.publish_body(&keys);
     assert_eq!(refusal(&node, first.clone().signed(&carol)).await, "token_missing -");
-    assert_eq!(refusal(&node, first.clone().bearer(&token)).await, "signature_missing -");
+    assert_eq!(refusal(&node, first.clone().bearer(&token)).await, "request_signature_missing -");
     let forged = first
         .clone()
         .edit(|body| body["authentication_signature"] = json!(ByteString::from([1; 64])));
@@ -335,9 +335,9 @@ async fn only_its_own_signature_writes_for_a_device_that_has_signed_its_first_pu
     }
     let signed = thief.publish_body(&takeover).signed(&thief).bearer(&token);
     let cases = vec![
-        case("a token", unsigned.clone().bearer(&token), "signature_missing"),
-        case("a backend", unsigned.bearer(BACKEND_KEY), "signature_missing"),
-        case("a removal", carol.unlink().bearer(BACKEND_KEY), "signature_missing"),
+        case("a token", unsigned.clone().bearer(&token), "request_signature_missing"),
+        case("a backend", unsigned.bearer(BACKEND_KEY), "request_signature_missing"),
+        case("a removal", carol.unlink().bearer(BACKEND_KEY), "request_signature_missing"),
         case("another key", signed, "request_signature_invalid"),
     ];
     node.refuse_all(cases, async || node.ok(carol.count().signed(&carol)).await.body).await;

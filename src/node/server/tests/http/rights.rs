@@ -97,12 +97,12 @@ async fn a_token_alone_does_nothing_to_a_user_whose_devices_sign() {
         ("access key", thief.put_access_key(&AccessKey::from_bytes([1; 16])).bearer(&first)),
         ("events", Request::get(path::events(&thief.user, thief.device)).bearer(&first)),
     ];
-    let cases = requests.map(|(name, request)| case(name, request, "signature_missing"));
+    let cases = requests.map(|(name, request)| case(name, request, "request_signature_missing"));
     world.refuse_all(cases.into()).await;
 
     world.node.ok(world.bob.unlink().signed(&world.bob)).await;
     let reply = world.node.send(impostor("bob", 1).publish(1).bearer(&first)).await;
-    assert_eq!(reply.problem_code(), "signature_missing", "not without devices either");
+    assert_eq!(reply.problem_code(), "request_signature_missing", "not without devices either");
 }
 
 #[tokio::test]

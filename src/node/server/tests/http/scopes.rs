@@ -50,7 +50,9 @@ async fn allowed_with(token: &str) -> Vec<String> {
                 let code = reply.json()["code"].as_str().unwrap_or_default().to_owned();
                 match code.as_str() {
                     "not_found" | "method_not_allowed" => continue,
-                    "scope_missing" | "signature_missing" | "certificate_required" => refused += 1,
+                    "scope_missing" | "request_signature_missing" | "certificate_required" => {
+                        refused += 1
+                    }
                     _ => drop(allowed.insert(name.to_owned())),
                 }
                 is_served = true;

@@ -117,7 +117,8 @@ pub(super) async fn put_back(
         // only it is allowed to: if the cluster has no list for a user, it accepts one only from
         // the device that registered first.
         Err(ListError::Call(error))
-            if is_out_of_date(&error) || is_refused_with(&error, &[Code::SignatureMissing]) =>
+            if is_out_of_date(&error)
+                || is_refused_with(&error, &[Code::RequestSignatureMissing]) =>
         {
             Ok(false)
         }

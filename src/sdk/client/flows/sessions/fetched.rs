@@ -4,7 +4,7 @@ use oncekey_api::{Problem, bundle::OneTimePreKeyStatus};
 use oncekey_http::{Attempts, CallError, ResponseRoute};
 use oncekey_trust::protocol::{BundleMalformed, Reason};
 use oncekey_types::{
-    DeviceId, IdempotencyKey, OneTimePreKeyId, RegistrationId, TimestampMs, UserId, limits,
+    DeviceId, IdempotencyKey, InstallationId, OneTimePreKeyId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::{Failure, bundle::BundleError};
 
@@ -86,7 +86,7 @@ pub struct DeviceBundle {
     /// The device id, which is unique among the devices of the user.
     pub device: DeviceId,
     /// The number of its installation. A new one means that the device was removed or reinstalled.
-    pub installation: RegistrationId,
+    pub installation: InstallationId,
     /// Whether the server has handed out a one-time prekey, and if not, why.
     pub one_time_prekey_status: OneTimePreKeyStatus,
     /// The one-time prekey that the server handed out, if any.

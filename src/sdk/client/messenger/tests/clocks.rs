@@ -313,7 +313,7 @@ async fn a_sender_whose_clock_is_seconds_ahead_reports_an_expiry_only_seconds_la
 async fn sync_says_that_the_date_is_wrong() {
     let world = World::new();
     let bob = world.first("bob/1").await;
-    let refusal = Problem::new(Code::SignatureExpired, "it was made in the future");
+    let refusal = Problem::new(Code::RequestSignatureExpired, "it was made in the future");
     world.server.lie(Box::new(move |_, reply| reply.body = Err(refusal.clone())));
     assert!(matches!(bob.sync().await, Err(Error::ClockSkew)));
 }

@@ -178,8 +178,8 @@ impl User {
             self.events.extend(old.is_none().then_some("an id is reclaimed"));
         }
 
-        let registration = registration_after(self.registrations, context.epoch);
-        self.registrations = registration.0;
+        let installation = installation_after(self.installations, context.epoch);
+        self.installations = installation.0;
         self.signs = Some(command.signed.is_some());
 
         let has_predecessor = old.is_some() || self.ended(id) > TimestampMs(0);
@@ -192,8 +192,8 @@ impl User {
         let device = Device {
             keys: as_listed(command),
             info,
-            registration,
-            first: old.map_or((registration, time), |old| old.first),
+            installation,
+            first: old.map_or((installation, time), |old| old.first),
             reinstalled: if has_predecessor { time } else { TimestampMs(0) },
             inherited: old.map(Device::registered).unwrap_or_default(),
             writes: Vec::new(),

@@ -39,10 +39,10 @@ impl Model {
                 let device = &user.devices[&bundle.device];
                 bundle.info = device.info.clone();
                 bundle.keys_left = device.keys_left();
-                if bundle.registration == device.registration {
+                if bundle.installation == device.installation {
                     continue;
                 }
-                bundle.registration = device.registration;
+                bundle.installation = device.installation;
                 for (_, result) in &mut bundle.one_time_prekeys {
                     *result = OneTimePreKeyResult::Withheld;
                 }
@@ -167,10 +167,10 @@ impl Model {
                 }
             };
             let one_time_prekeys = command.kinds.iter().map(|kind| (*kind, pop(*kind))).collect();
-            let registration = device.registration;
+            let installation = device.installation;
             bundles.push(Bundle {
                 device: id,
-                registration,
+                installation,
                 info: device.info.clone(),
                 one_time_prekeys,
                 keys_left: device.keys_left(),

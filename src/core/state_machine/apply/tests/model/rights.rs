@@ -107,7 +107,7 @@ impl User {
         let after_wait = |time: TimestampMs| TimestampMs(time.0 + policy.account_key_reset_wait_ms);
         let new = (command.by.token == Token::AccountKeyReset).then(|| AccountKeyReset {
             device: signer.keys.device,
-            registration: signer.registration,
+            installation: signer.installation,
             at: after_wait(now),
             date: after_wait(wall),
         });

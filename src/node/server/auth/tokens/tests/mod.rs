@@ -240,6 +240,6 @@ async fn tokens_follow_the_keys_in_the_file() {
     assert_eq!(world.code(&old).await, Some(Code::TokenInvalid), "no longer cached");
     std::fs::write(world.folder.path().join("jwks.json"), "nonsense").unwrap();
     tokio::time::advance(Duration::from_secs(11)).await;
-    assert_eq!(world.code(&old).await, Some(Code::KeysUnavailable), "its key may be back");
+    assert_eq!(world.code(&old).await, Some(Code::TokenKeysUnavailable), "its key may be back");
     assert_eq!(world.code(&token).await, None, "invalid keys leave the old ones in use");
 }
