@@ -80,15 +80,27 @@ async fn run_examples(shell: &Shell, page: &Page, base: u16) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl and jq"]
+async fn the_readme_prints_what_it_shows() -> Result<()> {
+    run_beside("oncekey dev", &Page::read(README)?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl and jq"]
 async fn the_four_calls_print_what_the_page_shows() -> Result<()> {
+    let mut page = Page::read(FOUR_CALLS)?;
+    let cluster = page.script("oncekey dev ")?;
+    run_beside(&cluster, &page).await
+}
+
+/// Runs the blocks of `page` while the command `cluster` runs.
+async fn run_beside(cluster: &str, page: &Page) -> Result<()> {
     installed("curl")?;
     installed("jq")?;
-    let mut page = Page::read(FOUR_CALLS)?;
     let base = free_base_port()?;
     let shell = Shell::new()?;
-    let (mut dev, _) = start_cluster(&shell, &page.script("oncekey dev ")?, base).await?;
+    let (mut dev, _) = start_cluster(&shell, cluster, base).await?;
 
-    let outcome = run_examples(&shell, &page, base).await;
+    let outcome = run_examples(&shell, page, base).await;
 
     dev.signal(Signal::INT)?;
     dev.wait(LIMIT).await?;
@@ -97,10 +109,10 @@ async fn the_four_calls_print_what_the_page_shows() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl and jq"]
-async fn the_readme_and_the_tutorial_print_what_they_show() -> Result<()> {
+async fn the_tutorial_prints_what_it_shows() -> Result<()> {
     installed("curl")?;
     installed("jq")?;
-    let mut page = Page::read_all(&[README, TUTORIAL])?;
+    let mut page = Page::read(TUTORIAL)?;
     let base = free_base_port()?;
     let mut shell = Shell::new()?;
     let endpoints = [1, 2, 3].map(|node| format!("http://127.0.0.1:{}", base + node));
