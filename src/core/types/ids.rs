@@ -44,7 +44,7 @@ numeric_id! {
     DeviceId(u32)
 }
 numeric_id! {
-    /// An installation of a device. Unique within the user; each new installation gets a higher one.
+    /// An installation of a device. Unique within the user; each new one gets a higher one.
     #[derive(Debug)]
     InstallationId(u32)
 }

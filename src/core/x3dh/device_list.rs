@@ -7,9 +7,9 @@
 //! hash  = SHA-256(lp("Oncekey v1 devices") ‖ bytes)
 //! ```
 //!
-//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. `appended` is empty in
-//! the lists of this version. A later one may put fields there, which this one verifies, hashes and
-//! otherwise ignores.
+//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. `appended` is empty
+//! in the lists of this version. A later one may put fields there, which this one verifies, hashes
+//! and otherwise ignores.
 //!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the

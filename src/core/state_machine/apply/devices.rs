@@ -209,8 +209,8 @@ impl<S: StateRead> Machine<'_, S> {
         self.end_installation(user, account, record, &entry)
     }
 
-    /// Deletes the pools of an installation that is removed or replaced, and cancels any account key
-    /// reset that it has begun.
+    /// Deletes the pools of an installation that is removed or replaced, and cancels any account
+    /// key reset that it has begun.
     pub(super) fn end_installation(
         &mut self,
         user: &UserId,

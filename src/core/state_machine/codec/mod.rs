@@ -82,10 +82,10 @@ fn encoded<T>(result: Result<T, EncodeError>) {
     result.expect("bincode supports the type");
 }
 
-/// The first byte of every encoding. Raise it when existing bytes would change their meaning; nodes
-/// then refuse all older data. A variant at the end of an enum needs no new version, but older
-/// nodes cannot decode it, so no leader may propose it before its
-/// [`ClusterVersion`](crate::ClusterVersion) is active.
+/// The first byte of every encoding. It must stay, because backups keep records as they are, and
+/// all replicas must write the same bytes during an upgrade. A format grows without it: by a
+/// variant at the end of an enum, or by an optional field at the end of a record. Older nodes can
+/// decode neither, so both need a new [`ClusterVersion`](crate::ClusterVersion).
 pub(crate) const VERSION: u8 = 7;
 
 fn append_versioned(value: &impl Serialize, bytes: &mut Vec<u8>) {

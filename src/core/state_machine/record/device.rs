@@ -82,8 +82,8 @@ impl Device {
     }
 }
 
-/// The history of an installation's uploads of one kind. Fetches do not need it, so it is not stored
-/// in the account with the pool's cursor.
+/// The history of an installation's uploads of one kind. Fetches do not need it, so it is not
+/// stored in the account with the pool's cursor.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {
     pub(crate) kind: PreKeyKind,
