@@ -189,7 +189,7 @@ async fn an_operator_ends_a_dispute_by_removing_one_state() {
     corrupt(&cluster, Corruption::Divergence).await;
     expect_dispute(&cluster).await;
     cluster.stop(WRONG).await;
-    std::fs::remove_dir_all(cluster.folder(WRONG).join("state")).unwrap();
+    std::fs::remove_dir_all(cluster.released_folder(WRONG).await.join("state")).unwrap();
     cluster.start_node(WRONG).await;
     converge(&cluster).await;
     assert_eq!(issued(&submit(&cluster.nodes[&WRONG], fetch_command(0)).await), 1);

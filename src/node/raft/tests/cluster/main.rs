@@ -215,6 +215,18 @@ impl Cluster {
         self.nodes.remove(&node).unwrap().shutdown().await;
     }
 
+    /// The folder of a stopped node, once its last background write has ended.
+    async fn released_folder(&self, node: NodeId) -> PathBuf {
+        let folder = self.folder(node);
+        let lock = std::fs::File::open(folder.join("LOCK")).unwrap();
+        let deadline = Instant::now() + DEADLINE;
+        while lock.try_lock().is_err() {
+            assert!(Instant::now() < deadline, "node {node} has not released its folder");
+            tokio::task::yield_now().await;
+        }
+        folder
+    }
+
     async fn wait(&self, what: &str, condition: impl Fn(&Node) -> bool) {
         let deadline = Instant::now() + DEADLINE;
         let mut poll = tokio::time::interval(Duration::from_millis(10));
@@ -368,7 +380,7 @@ async fn a_node_that_lacks_purged_entries_fetches_a_snapshot() {
     for loses_its_state in [false, true] {
         cluster.stop(late).await;
         if loses_its_state {
-            std::fs::remove_dir_all(cluster.folder(late).join("state")).unwrap();
+            std::fs::remove_dir_all(cluster.released_folder(late).await.join("state")).unwrap();
         }
         for request in requests.by_ref().take(45) {
             submit(&cluster.nodes[&NodeId(1)], fetch_command(request)).await;

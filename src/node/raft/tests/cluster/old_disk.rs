@@ -62,7 +62,7 @@ async fn entries_of_a_leader_count_even_if_no_reply_reported_them() {
     assert_eq!(shard(old, id).leader, Some(OLD), "it has led all the time");
 
     cluster.stop(OLD).await;
-    fs::remove_dir_all(cluster.folder(OLD)).unwrap();
+    fs::remove_dir_all(cluster.released_folder(OLD).await).unwrap();
     fs::rename(aside, cluster.folder(OLD)).unwrap();
     cluster.start_node(OLD).await;
     let old = cluster.nodes.remove(&OLD).unwrap();
@@ -84,7 +84,7 @@ async fn what_a_node_has_heard_survives_its_restart() {
     cluster.stop(witness).await;
     cluster.stop(OLD).await;
 
-    fs::remove_dir_all(cluster.folder(OLD)).unwrap();
+    fs::remove_dir_all(cluster.released_folder(OLD).await).unwrap();
     fs::rename(aside, cluster.folder(OLD)).unwrap();
     cluster.start_node(witness).await;
     cluster.start_node(OLD).await;
