@@ -23,7 +23,7 @@ use oncekey_x3dh::{
     },
 };
 
-use super::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
+use super::keys::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
 use crate::{
     request::{Request, Signer, now},
     workload::{Pool, Profile},

@@ -14,7 +14,7 @@ use oncekey_types::{
     key::{IdentityKey, IdentityKind},
 };
 
-use super::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
+use super::keys::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
 use crate::{
     request::{Request, now},
     workload::{Pool, Profile},

@@ -65,7 +65,6 @@ use crate::{
     plan::{self, Plan},
 };
 pub(crate) use probed::{Claim, Probed};
-pub(crate) use readers::Focus;
 
 /// Time for one attempt if the nodes are near each other; short, so that a caller of a dead node
 /// soon asks another.
@@ -100,6 +99,21 @@ impl Stage {
     /// Time between two fetches of a probe.
     pub(crate) fn probe_every(self) -> Duration {
         Duration::from_millis(if self == Self::Recovery { 150 } else { 500 })
+    }
+}
+
+/// A user who is read at every node and in every round, because the shard has a stale leader.
+pub(crate) struct Focus {
+    user: UserId,
+    /// A node that is not cut off with that leader.
+    writer: NodeId,
+    /// Whether a write that began after the leader was cut off has been acknowledged.
+    pub(crate) is_written: bool,
+}
+
+impl Focus {
+    pub(crate) fn new(user: UserId, writer: NodeId) -> Self {
+        Self { user, writer, is_written: false }
     }
 }
 

@@ -17,28 +17,13 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{Clients, call, caller_of};
 use crate::{keys::Publisher, network::Host, node::PUBLIC};
 
-/// Time between two rounds of reads, and between two writes, of the user in [`Focus`].
+/// Time between two rounds of reads, and between two writes, of the user in focus.
 const ROUND: Duration = Duration::from_millis(40);
 /// Other users are read at one node in one of so many rounds.
 const READ_EVERY: u32 = 10;
 /// And they change in one of so many.
 const WRITE_EVERY: u32 = 50;
 const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A user who is read at every node and in every round, because the shard has a stale leader.
-pub(crate) struct Focus {
-    user: UserId,
-    /// A node that is not cut off with that leader.
-    writer: NodeId,
-    /// Whether a write that began after the leader was cut off has been acknowledged.
-    pub(crate) is_written: bool,
-}
-
-impl Focus {
-    pub(crate) fn new(user: UserId, writer: NodeId) -> Self {
-        Self { user, writer, is_written: false }
-    }
-}
 
 impl Clients {
     /// Rotates the signed prekey of `owner`, and reads it meanwhile, until the passing faults end.

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use oncekey_state_machine::{outcome::Outcome, query::QueryResult};
+use oncekey_storage::metrics::Counter;
 use oncekey_types::LogIndex;
 use openraft::raft::{TransferLeaderResponse, VoteResponse};
 
@@ -28,6 +29,7 @@ use crate::{
         replica_backup::{OpenBackup, OpenedBackup, PullBackup},
         reports::{GetReport, NodeReport},
         requests::ForwardWrite,
+        running::Node,
         scrubber::{Check, CheckProgress},
     },
     replication::{
@@ -56,7 +58,7 @@ macro_rules! requests {
         })*
 
         /// The name of each request, with its number.
-        pub(crate) const NAMES: &[(&str, u8)] = &[$((stringify!($request), $kind)),*];
+        const NAMES: &[(&str, u8)] = &[$((stringify!($request), $kind)),*];
 
         /// Decodes a request and encodes it again. Returns `None` if it is invalid.
         #[cfg(feature = "test-util")]
@@ -109,4 +111,12 @@ requests! {
     25: Data, OpenBackup => OpenedBackup,
     26: Data, GetChecksum => ChecksumReply,
     27: Data, Check => CheckProgress,
+}
+
+impl Node {
+    /// How many requests of each kind the other members have sent to this node.
+    pub fn peer_requests(&self) -> impl Iterator<Item = (&'static str, &Counter)> {
+        let received = &self.inner.groups.pool.received;
+        NAMES.iter().map(|(name, kind)| (*name, &received[usize::from(*kind)]))
+    }
 }

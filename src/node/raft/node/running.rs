@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use oncekey_storage::{
     disk::DiskSpace,
-    metrics::Counter,
     state::{StateEngine, StateTimes},
     wal::{Wal, WalTimes},
 };
@@ -22,7 +21,6 @@ use crate::{
     membership::{bootstrap::Bootstrap, groups::Groups},
     node::{
         growth::Growth,
-        protocol,
         reports::{NodeHealth, NodeReport, Reporter, Reports},
         routing,
         scrubber::Scrubber,
@@ -145,12 +143,6 @@ impl Node {
 
     pub fn shard_metrics(&self) -> impl Iterator<Item = (ShardId, &ShardMetrics)> {
         self.inner.groups.shards.iter().map(|shard| (shard.id(), &*shard.group.metrics))
-    }
-
-    /// How many requests of each kind the other members have sent to this node.
-    pub fn peer_requests(&self) -> impl Iterator<Item = (&'static str, &Counter)> {
-        let received = &self.inner.groups.pool.received;
-        protocol::NAMES.iter().map(|(name, kind)| (*name, &received[usize::from(*kind)]))
     }
 
     pub fn wal_times(&self) -> &WalTimes {
