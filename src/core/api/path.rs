@@ -224,7 +224,7 @@ mod tests {
             let target = events(&id, DeviceId(7));
             let query = target.strip_prefix("/v1/events?").unwrap();
             prop_assert_eq!(device_of_events(query), Some((id.clone(), DeviceId(7))));
-            let sorted = format!("device=7&user={}", segment(&id));
+            let sorted = format!("device=7&user={segment}");
             prop_assert_eq!(device_of_events(&sorted), Some((id.clone(), DeviceId(7))));
             let name = key_id(&id, DeviceId(7));
             prop_assert!(name.bytes().all(|byte| byte.is_ascii_graphic()), "{}", name);

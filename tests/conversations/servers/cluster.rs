@@ -183,7 +183,8 @@ impl Servers {
         let backup = BackupId([7; 16]);
         let epoch = Epoch(self.clock.now().0);
         let signature = ByteString::from(*self.operator.sign(&epoch_statement(epoch)).as_bytes());
-        let begin = json!({"backup": backup, "epoch": epoch, "signature": signature});
+        let begin =
+            json!({"backup": backup, "cluster_version": 1, "epoch": epoch, "signature": signature});
         self.operate(Method::POST, path::RESTORE, begin.to_string().into()).await;
         while let Some((length, rest)) = frames.split_first_chunk() {
             let (chunk, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);

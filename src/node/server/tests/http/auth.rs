@@ -475,7 +475,7 @@ async fn in_a_restored_cluster_the_first_device_list_takes_the_same_signature() 
     let node = Fixture::start_with(|config| config.auth = issuer.auth()).await;
     let backup = BackupId([7; 16]);
     let epoch = Epoch(now_ms());
-    let begin = json!({"backup": backup, "epoch": epoch});
+    let begin = json!({"backup": backup, "cluster_version": 1, "epoch": epoch});
     for request in [
         Request::json("POST", path::RESTORE, &begin),
         Request::new("POST", path::restore_end(backup, epoch)),

@@ -158,7 +158,7 @@ async fn a_stream_ends_when_its_device_is_removed_or_the_node_stops() {
     for query in [
         "",
         "?user=bob",
-        "?device=1&user=bob",
+        "?user=bob&user=bob",
         "?user=bob&device=",
         "?user=bob&device=01",
         "?user=bob&device=-1",

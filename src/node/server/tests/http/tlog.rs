@@ -44,7 +44,11 @@ async fn after_a_restore_the_new_log_is_served_only_under_the_urls_of_its_epoch(
         assert_eq!(file(epoch, tile).await.status, 404);
     }
     for request in [
-        Request::json("POST", path::RESTORE, &json!({"backup": backup, "epoch": epoch})),
+        Request::json(
+            "POST",
+            path::RESTORE,
+            &json!({"backup": backup, "cluster_version": 1, "epoch": epoch}),
+        ),
         Request::new("POST", path::restore_end(backup, epoch)),
     ] {
         let reply = node.ask_admin(request).await;
@@ -65,20 +69,23 @@ async fn the_epoch_of_a_restore_can_be_asked_for_and_an_unsigned_restore_cannot_
     let node = Fixture::start_with(with_log).await;
     let backup = BackupId([7; 16]);
     let begin = async |body| node.ask_admin(Request::json("POST", path::RESTORE, &body)).await;
-    let inquiry = json!({"backup": backup, "epoch": 0});
+    let inquiry = json!({"backup": backup, "cluster_version": 1, "epoch": 0});
     assert_eq!(begin(inquiry.clone()).await.json()["epoch"], 0);
 
     // The operator's clock must be right.
     let epoch = now_ms();
     for wrong in [epoch - 3_600_000, epoch + 3_600_000] {
-        let reply = begin(json!({"backup": backup, "epoch": wrong})).await;
+        let reply = begin(json!({"backup": backup, "cluster_version": 1, "epoch": wrong})).await;
         assert_eq!(reply.problem_code(), "clock_skew");
     }
 
-    assert_eq!(begin(json!({"backup": backup, "epoch": epoch})).await.status, 200);
+    assert_eq!(
+        begin(json!({"backup": backup, "cluster_version": 1, "epoch": epoch})).await.status,
+        200
+    );
     assert_eq!(begin(inquiry).await.json()["epoch"], epoch);
     let signed =
-        begin(json!({"backup": backup, "epoch": epoch, "signature": "A".repeat(86)})).await;
+        begin(json!({"backup": backup, "cluster_version": 1, "epoch": epoch, "signature": "A".repeat(86)})).await;
     assert!(signed.body.contains("restored without the operator's signature"), "{signed:?}");
 }
 
