@@ -70,7 +70,7 @@ impl RecordedErasures {
 
             let Erasure { user, next_installation } =
                 serde_json::from_slice(&line).map_err(|_| ErasuresError::Line(number))?;
-            // Registration ids begin at 1, so a record with 0 cannot come from a cluster. We refuse
+            // Installation ids begin at 1, so a record with 0 cannot come from a cluster. We refuse
             // it, because it would erase nobody.
             if next_installation == InstallationId(0) {
                 return Err(ErasuresError::Line(number));

@@ -30,7 +30,7 @@ pub const LEADER: &str = "oncekey-leader";
 /// Response: the Raft log index of the commit. A retry gets the original index. Absent if the node
 /// responded without a quorum.
 pub const INDEX: &str = "oncekey-index";
-/// Response to an erasure: a registration id that is higher than all those of the erased user. It
+/// Response to an erasure: an installation id that is higher than all those of the erased user. It
 /// goes into the [record](crate::backup::Erasure) of the erasure.
 pub const NEXT_INSTALLATION: &str = "oncekey-next-installation";
 /// Response to a [backup](crate::backup) request: the start of the range of user hashes that the

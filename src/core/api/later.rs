@@ -49,13 +49,17 @@ pub(crate) fn known_pools<'de, D: Deserializer<'de>, T: DeserializeOwned>(
         },
     }
 
-    let known = Vec::<AnyPool<T>>::deserialize(from)?.into_iter().filter_map(|pool| match pool {
-        AnyPool::Known(pool) => Some(Ok(pool)),
-        AnyPool::Other { kind } => {
-            kind.map(|kind| Err(D::Error::custom(format_args!("the pool {kind} is malformed"))))
+    let mut known = Vec::new();
+    for pool in Vec::<AnyPool<T>>::deserialize(from)? {
+        match pool {
+            AnyPool::Known(pool) => known.push(pool),
+            AnyPool::Other { kind: None } => {}
+            AnyPool::Other { kind: Some(kind) } => {
+                return Err(D::Error::custom(format_args!("the pool {kind} is malformed")));
+            }
         }
-    });
-    known.collect()
+    }
+    Ok(known)
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ pub const BACKUP_PAUSE_MAX: Duration = Duration::from_secs(30 * 60);
 /// restore, the 32-bit installation ids continue from the epoch in seconds, so a clock that is far
 /// ahead could otherwise exhaust them.
 pub const EPOCH_MAX: u64 = 3_000_000_000_000;
-/// Registration ids that a restore skips per account: more than the account can have used since the
+/// Installation ids that a restore skips per account: more than the account can have used since the
 /// backup.
 pub const RESTORE_INSTALLATIONS_SKIPPED: u32 = 1 << 16;
 /// Entries of the transparency log that one step adds.

@@ -9,7 +9,8 @@
 //!
 //! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. `appended` is empty
 //! in the lists of this version. A later one may put fields there, which this one verifies, hashes
-//! and otherwise ignores.
+//! and otherwise ignores. It does not copy them into a list that it signs, because it cannot vouch
+//! for them.
 //!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the

@@ -9,7 +9,7 @@
 //!   were waiting at the time of the backup.
 //! - A write is refused if its time is before the restore, or if it names another epoch. So a late
 //!   retry of a publish to the old cluster cannot add keys (ADR 13).
-//! - Registration ids continue far above those in the backup, and at least at the time of the
+//! - Installation ids continue far above those in the backup, and at least at the time of the
 //!   restore in seconds. So they repeat neither those of the old cluster nor those of another
 //!   restore of the same backup.
 //! - Idempotency records are not restored, because they belong to the old cluster's Raft log.

@@ -10,7 +10,7 @@ use crate::cluster::version::NodeVersions;
 /// The addresses of a node.
 ///
 /// This type is in the middle of greetings, Raft memberships, the cluster's state and the identity
-/// file. So it cannot gain a field; put a new one into `NodeInfo`.
+/// file. So it cannot gain a field; append one to the node's report or to the cluster's state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
     /// Address for other nodes, `host:port`.

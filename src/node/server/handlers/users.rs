@@ -211,7 +211,7 @@ fn approve_reset_if_open(by: Credentials, list: &command::DeviceList) -> Credent
     }
 }
 
-/// Erases a user. The response has the next registration id for that name, which a restore needs to
+/// Erases a user. The response has the next installation id for that name, which a restore needs to
 /// repeat the erasure.
 pub(crate) async fn erase(
     State(app): State<Arc<App>>,

@@ -32,8 +32,8 @@ pub enum OncekeyError {
     Store { detail: String },
     /// The folder or the backup is damaged, or was not written by a release of this library.
     Damaged { detail: String },
-    /// A later version of this library has written the folder or the backup. It is intact, so keep
-    /// it, and update the application.
+    /// A later version of this library has written the folder or the backup. Keep it, and update
+    /// the application.
     NewerVersion { detail: String },
     /// `send` was called with this id before, with another body or other recipients.
     MessageIdReused { detail: String },
