@@ -237,7 +237,7 @@ export class Identity {
   // libsignal calls the remaining methods.
 
   getIdentityKeyPair = async () => this.keyPair;
-  getLocalInstallationId = async () => this.registrationId;
+  getLocalRegistrationId = async () => this.registrationId;
   isTrustedIdentity = async () => true;
   saveIdentity = async () => signal.IdentityChange.NewOrUnchanged;
   getSession = async (peer) => this.sessions.get(`${peer}`) ?? null;

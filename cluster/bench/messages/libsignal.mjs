@@ -29,7 +29,7 @@ function device(name) {
       kemSignature,
     ),
     getIdentityKeyPair: async () => identity,
-    getLocalInstallationId: async () => 1,
+    getLocalRegistrationId: async () => 1,
     isTrustedIdentity: async () => true,
     saveIdentity: async () => signal.IdentityChange.NewOrUnchanged,
     getSession: async () => session,

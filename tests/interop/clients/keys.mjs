@@ -159,7 +159,7 @@ async function publish(number, change = () => {}) {
   const store = {
     getIdentityKeyPair: async () => alice,
     getIdentityKey: async () => alice.privateKey,
-    getLocalInstallationId: async () => 1,
+    getLocalRegistrationId: async () => 1,
     isTrustedIdentity: async () => true,
     saveIdentity: async () => signal.IdentityChange.NewOrUnchanged,
     getSession: async () => null,
