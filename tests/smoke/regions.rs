@@ -1,5 +1,5 @@
-//! Three nodes on three continents, with default settings: keys keep flowing at every node that can
-//! reach a majority, and none comes twice.
+//! Three nodes on three continents, with the default timeouts: keys keep flowing at every node that
+//! can reach a majority, and none comes twice.
 
 use std::{
     fs,

@@ -140,6 +140,9 @@ async fn a_key_that_was_handed_out_is_skipped_after_thousands_of_later_keys() {
     send(carol.unlink()).await;
     let elsewhere = send(Device::new("carol", 7).publish_body(&first)).await;
     assert_eq!([&elsewhere["added"], &elsewhere["skipped"]], [0, 1]);
+
+    // The promise is per user.
+    assert_eq!(send(Device::new("dave", 1).publish_body(&first)).await["added"], 1);
 }
 
 #[tokio::test]
