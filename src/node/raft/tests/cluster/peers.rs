@@ -222,8 +222,7 @@ async fn a_node_relays_only_from_a_member_to_another_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
     let mut cluster = Cluster::start(1000).await;
-    let Protocols { newest, oldest } = Protocols::default();
-    let join = (("", ""), (newest, oldest), "1.0.0", (1u32, 1u32));
+    let join = (("", ""), "1.0.0", (1u32, 1u32));
     let impostor = Speaker { node: 4, ..Speaker::outsider() };
     let deadline = Instant::now() + DEADLINE;
     while !cluster.nodes[&NodeId(1)].status().members.contains_key(&NodeId(4)) {

@@ -15,7 +15,7 @@ const APPEND: u8 = 1;
 const READ_REPLICA: u8 = 14;
 const READ_LEADER: u8 = 16;
 pub(crate) const HEARTBEAT: u8 = 20;
-pub(crate) const GET_READ_INDEX: u8 = 28;
+pub(crate) const GET_READ_INDEX: u8 = 17;
 
 /// The network of all nodes.
 #[derive(Clone, Default)]
