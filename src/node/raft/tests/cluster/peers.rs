@@ -262,9 +262,8 @@ async fn a_node_that_asks_to_join_waits_and_owns_no_id() {
 async fn a_greeting_is_short_and_its_strings_are_printable() {
     let cluster = Cluster::start(1000).await;
     let address = cluster.nodes[&NodeId(1)].peer_addr().to_string();
-    let Protocols { newest, oldest } = Protocols::default();
     for program in ["x".repeat(256), "\u{1b}[2J".to_owned()] {
-        let join = (("", ""), (newest, oldest), &program, (1u32, 1u32));
+        let join = (("", ""), &program, (1u32, 1u32));
         let (reply, _) = Speaker::outsider().ask(&address, kind::JOIN, join).await;
         assert_begins(reply.as_ref(), reply::REFUSED, &program);
         let speaker = Speaker { peer: program, ..Speaker::outsider() };
