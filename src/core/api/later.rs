@@ -43,20 +43,17 @@ pub(crate) fn known_pools<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     #[serde(untagged, expecting = "expected a pool with a kind")]
     enum AnyPool<T> {
         Known(T),
-        Other {
-            #[serde(deserialize_with = "if_known")]
-            kind: Option<PreKeyKind>,
-        },
+        Other { kind: String },
     }
 
     let mut known = Vec::new();
     for pool in Vec::<AnyPool<T>>::deserialize(from)? {
         match pool {
             AnyPool::Known(pool) => known.push(pool),
-            AnyPool::Other { kind: None } => {}
-            AnyPool::Other { kind: Some(kind) } => {
+            AnyPool::Other { kind } if kind.parse::<PreKeyKind>().is_ok() => {
                 return Err(D::Error::custom(format_args!("the pool {kind} is malformed")));
             }
+            AnyPool::Other { .. } => {}
         }
     }
     Ok(known)
@@ -80,7 +77,9 @@ mod tests {
         assert_eq!(decoded.identity_key.kind, IdentityKind::Other);
         assert_eq!((decoded.pools.len(), decoded.pool(PreKeyKind::X25519).count), (1, 7));
 
-        counts["pools"][1]["count"] = "seven".into();
-        assert!(KeyCounts::deserialize(&counts).is_err());
+        for malformed in [json!({"kind": "x25519", "count": "seven"}), json!({"kind": null})] {
+            counts["pools"][1] = malformed;
+            assert!(KeyCounts::deserialize(&counts).is_err(), "{counts}");
+        }
     }
 }
