@@ -40,7 +40,7 @@ pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
     let start = error.downcast_ref::<StartError>();
     let is_usage = error.is::<config::Error>()
         || error.is::<Usage>()
-        || matches!(start, Some(StartError::Certificate(_)));
+        || start.is_some_and(StartError::is_misconfiguration);
     let is_fault = matches!(error.downcast_ref(), Some(RunError::Fault(fault)) if !fault.is_transient)
         || matches!(error.downcast_ref(), Some(RunError::DiskHangs))
         || start.is_some_and(StartError::is_fault);

@@ -65,6 +65,11 @@ impl StartError {
     pub fn is_fault(&self) -> bool {
         matches!(self, Self::Node(error) if error.is_fault())
     }
+
+    /// Whether the node cannot start until the operator changes its configuration or its program.
+    pub fn is_misconfiguration(&self) -> bool {
+        matches!(self, Self::Certificate(_) | Self::Node(oncekey_raft::StartError::Config(_)))
+    }
 }
 
 /// Why a node did not shut down cleanly.

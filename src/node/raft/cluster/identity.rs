@@ -41,9 +41,12 @@ const VERSION: u32 = 10;
 /// Why a node cannot start with a data folder.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
-    /// The folder belongs to another node, cluster or version, or cannot be accessed.
+    /// The folder cannot be accessed.
     #[error("{0}")]
     Unusable(String),
+    /// The folder belongs to another node, cluster or version.
+    #[error("{0}")]
+    Mismatch(String),
     /// The cluster has excluded this disk. The message has the advice for the operator.
     #[error("{0}")]
     Excluded(String),
@@ -91,15 +94,15 @@ impl IdentityFile {
         Ok(crc32fast::hash(&serde_json::to_vec(&Self { checksum: 0, ..self.clone() })?))
     }
 
-    fn check_program(&self, supported: ClusterVersion) -> Result<(), String> {
+    fn check_program(&self, supported: ClusterVersion) -> Result<(), OpenError> {
         let pinned = self.pinned_version;
         if pinned <= supported {
             return Ok(());
         }
-        Err(format!(
+        Err(OpenError::Mismatch(format!(
             "the data folder needs cluster version {pinned}, but this program supports only versions up to \
              {supported}: start the newer program again; nothing was changed; see docs/operate/upgrade.md#upgrade"
-        ))
+        )))
     }
 
     fn is_new(&self) -> bool {
@@ -390,7 +393,7 @@ impl Identity {
     }
 
     /// Refuses a program whose `supported` cluster version is below the pinned one.
-    pub(crate) fn check_program(&self, supported: ClusterVersion) -> Result<(), String> {
+    pub(crate) fn check_program(&self, supported: ClusterVersion) -> Result<(), OpenError> {
         self.record.read().check_program(supported)
     }
 
@@ -450,7 +453,7 @@ fn parse(
     cluster: &str,
     place: NodeId,
 ) -> Result<IdentityFile, OpenError> {
-    let refuse = |why: String| OpenError::Unusable(format!("{}: {why}", path.display()));
+    let refuse = |why: String| OpenError::Mismatch(format!("{}: {why}", path.display()));
     let damaged = |error| OpenError::Damaged {
         path: path.to_owned(),
         problem: format!("is damaged ({error})"),

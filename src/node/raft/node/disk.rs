@@ -74,7 +74,7 @@ fn open(
     }
     identity::check_not_missing(dir, &*own, &*log)?;
     let identity = Identity::open(dir, own, &config.cluster, config.node)?;
-    identity.check_program(config.supported_version).map_err(StartError::Identity)?;
+    identity.check_program(config.supported_version)?;
     if let Some(why) = identity.excluded() {
         return Err(StartError::Excluded(why.advice(config.node)));
     }

@@ -8,7 +8,7 @@ use crate::{cluster::identity::OpenError, environment::fault::Fault};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The data folder belongs to another node or cluster, or its identity file cannot be read.
+    /// The data folder is in use, or its identity file cannot be read or written.
     #[error("{0}")]
     Identity(String),
     /// The node may not take part with this disk any more.
@@ -23,6 +23,7 @@ pub enum StartError {
     /// The listener for other nodes cannot be opened.
     #[error("cannot listen for peers on {address}: {source}")]
     Listen { address: std::net::SocketAddr, source: std::io::Error },
+    /// The configuration is invalid, or names a data folder that does not fit it or this program.
     #[error("{0}")]
     Config(String),
     #[error(
@@ -35,6 +36,7 @@ impl From<OpenError> for StartError {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::Unusable(reason) => Self::Identity(reason),
+            OpenError::Mismatch(reason) => Self::Config(reason),
             OpenError::Excluded(advice) => Self::Excluded(advice),
             OpenError::Damaged { .. } => Self::Excluded(error.to_string()),
         }
