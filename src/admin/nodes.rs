@@ -35,6 +35,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_BODY: (&str, Bytes) = ("application/json", Bytes::new());
 /// Pause before the nodes are tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// A request that still fails after this time is logged once. An election is usually over sooner.
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
@@ -235,6 +237,7 @@ impl Admin {
         read: impl AsyncFn(Response<Incoming>) -> anyhow::Result<T>,
     ) -> Result<T, AdminError> {
         let started = Instant::now();
+        let mut has_warned = false;
         loop {
             // Try each node once, beginning with the one that answered last.
             let mut failures = Vec::new();
@@ -266,6 +269,11 @@ impl Admin {
 
             if started.elapsed() >= self.timeout {
                 return Err(AdminError::Timeout { timeout: self.timeout, failures });
+            }
+            if !has_warned && started.elapsed() >= WARN_AFTER {
+                let reasons = failures.join("; ");
+                tracing::warn!(reasons, "no node has served the request yet; trying again");
+                has_warned = true;
             }
             sleep(RETRY_INTERVAL).await;
         }

@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::import::{ImportMode, LineReport, import};
 use oncekey_api::{Problem, import::Imported};
-use oncekey_cli::{output, progress::Progress};
+use oncekey_cli::{logging, output, progress::Progress};
+use oncekey_server::config::LogFormat;
 use oncekey_types::plural;
 
 use crate::{credentials::Nodes, exit::LinesRefused};
@@ -40,6 +41,8 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    logging::start("warn", LogFormat::Text)?;
+
     let Arguments { file: path, dry_run, nodes } = arguments;
     let admin = nodes.open()?;
     let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;

@@ -115,6 +115,16 @@ fn an_admin_url_without_a_scheme_is_a_usage_error() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_command_says_why_it_retries_before_it_gives_up() {
+    // Nothing can listen on port 0.
+    let show = ["user", "show", "bob", "--admin", "http://127.0.0.1:0", "--timeout-s", "5"];
+    let text = run(&show, 1);
+    let warning = text.lines().find(|line| line.contains("trying again"));
+    assert!(warning.is_some_and(|line| line.contains("http://127.0.0.1:0: ")), "{text}");
+}
+
+#[test]
 fn a_node_without_authentication_does_not_start() {
     let (dir, file) = configuration(NODE);
     let error = run(&["serve", "--config", &file], 2);

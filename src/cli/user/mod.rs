@@ -10,7 +10,8 @@ use oncekey_admin::{
     nodes::AdminError,
     users::{self, UnknownName},
 };
-use oncekey_cli::output;
+use oncekey_cli::{logging, output};
+use oncekey_server::config::LogFormat;
 use oncekey_types::{IdempotencyKey, UserId};
 
 use crate::credentials::{Nodes, TokenArguments};
@@ -86,6 +87,8 @@ struct Erase {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    logging::start("warn", LogFormat::Text)?;
+
     match &arguments.command {
         Command::Show(arguments) => show(arguments).await,
         Command::Erase(arguments) => erase(arguments).await,
