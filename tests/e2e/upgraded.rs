@@ -16,7 +16,7 @@ use oncekey_admin::{backup::ReadFrom, http::Http};
 use oncekey_api::{cluster as api, path, user::User, version::Finalize};
 use oncekey_harness::{
     Cluster,
-    backups::{admins, awaiting_restore, restore},
+    backups::{admins, awaiting_restore, backup, restore},
     workload::{Load, Workload},
 };
 use oncekey_local::{
@@ -25,6 +25,7 @@ use oncekey_local::{
 };
 use oncekey_types::NodeId;
 use tempfile::TempDir;
+use tokio::process::Command;
 
 use crate::{
     backups_and_splits::Taken,
@@ -78,6 +79,7 @@ async fn every_node_can_be_upgraded_from_another_program() -> Result<()> {
     rollout.upgrade_and_go_back().await.context("before the upgrade is finalized")?;
     rollout.finalize_beside_a_downgrade().await.context("while it is finalized")?;
     rollout.refuse_a_downgrade().await.context("after it is finalized")?;
+    rollout.refuse_an_earlier_backup_job().await.context("after it is finalized")?;
     rollout.grow().await.context("when the cluster grows")?;
 
     let Rollout { cluster, bob, workload, .. } = rollout;
@@ -165,9 +167,22 @@ impl Rollout {
         self.select(SECOND, Release::Earlier)?;
         self.cluster.launch(SECOND)?;
         let exit = self.cluster.wait_exit(SECOND, LIMIT).await?;
-        ensure!(!exit.success(), "the earlier program has ended without an error");
+        // After any other code, a service manager would restart it for ever.
+        ensure!(exit.code() == Some(2), "the earlier program has ended with {exit}");
         expect_log_line(&self.cluster, SECOND, "the data folder needs cluster version")?;
         self.restart(SECOND, Release::Later).await
+    }
+
+    /// An operator may forget to upgrade the program that takes the backups.
+    async fn refuse_an_earlier_backup_job(&self) -> Result<()> {
+        let place = self.folder.path().join("backups").display().to_string();
+        let admin = self.cluster.admin(FIRST);
+        let output = Command::new(&self.earlier).args(backup(&place, &admin)).output().await?;
+
+        let error = String::from_utf8_lossy(&output.stderr);
+        let is_refused = !output.status.success() && error.contains("the cluster has version");
+        ensure!(is_refused, "the earlier program has ended with {}: {error}", output.status);
+        Ok(())
     }
 
     /// The new node gets the version of its replicas from snapshots, and the new shards get it from

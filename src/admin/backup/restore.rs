@@ -28,7 +28,7 @@ pub enum RestoreError {
     /// The clock is behind the time of the backup, so the new epoch would not be higher.
     #[error(
         "the clock of this machine ({now}) is behind the time of the backup ({taken}): set the \
-         clock"
+         clock, or if that time is wrong, name the folder of another backup in --from"
     )]
     Clock { now: TimestampMs, taken: TimestampMs },
     /// A node claims an epoch that no earlier run of this restore can have chosen.

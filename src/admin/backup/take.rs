@@ -3,7 +3,7 @@
 use std::io;
 
 use oncekey_api::path;
-use oncekey_state_machine::BackupTotals;
+use oncekey_state_machine::{BackupTotals, ClusterVersion};
 use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
 use oncekey_x3dh::keys::OperatorKeyPair;
 use tokio::io::AsyncWriteExt as _;
@@ -37,6 +37,11 @@ pub enum TakeError {
     Admin(#[from] AdminError),
     #[error(transparent)]
     MixedClusters(#[from] MixedClusters),
+    /// The records of the cluster may have fields that this program cannot check.
+    #[error(
+        "the cluster has version {0}, which this program does not support: use a later program"
+    )]
+    ClusterVersion(ClusterVersion),
     /// No reachable node has these ranges of hashes. This happens only in a backup without a
     /// quorum.
     #[error(
@@ -102,6 +107,10 @@ async fn write(
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
     let plan = admin.plan().await?;
+    if plan.cluster_version > ClusterVersion::READABLE {
+        return Err(TakeError::ClusterVersion(plan.cluster_version));
+    }
+
     let mut replicas = match read_from {
         ReadFrom::Quorum => None,
         ReadFrom::NewestReplica => Some(Replicas::ask(admin, &plan).await?),
