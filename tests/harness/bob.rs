@@ -101,7 +101,7 @@ impl Bob {
         for device in &self.devices {
             left = count_keys(device).await?.max(left);
         }
-        self.resend(fetcher, self.recorder.history()?.undecided(), usize::MAX).await?;
+        self.decide_all(fetcher).await?;
         let each = usize::try_from(left)? / DRAINERS + 1;
         // Requests of all users share a table in their shard, so the label contains the user.
         let drain = Load::new(format!("drain-{}", self.user), DRAINERS, each);
@@ -114,6 +114,12 @@ impl Bob {
             ensure!(count == 0, "{count} keys are left after the drain");
         }
         Ok(())
+    }
+
+    /// Sends every undecided request again. Unlike [`Self::settle`], this works with the default
+    /// limits, under which nobody can drain a pool.
+    pub async fn decide_all(&self, fetcher: &Fetcher) -> Result<()> {
+        self.resend(fetcher, self.recorder.history()?.undecided(), usize::MAX).await
     }
 
     /// Sends those of the `operations` again that fetch this user's bundles, but no more than

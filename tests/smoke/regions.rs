@@ -1,4 +1,4 @@
-//! Three nodes on three continents, with the default timeouts: keys keep flowing at every node that
+//! Three nodes on three continents, with the default settings: keys keep flowing at every node that
 //! can reach a majority, and none comes twice.
 
 use std::{
@@ -23,7 +23,7 @@ use oncekey_local::{
 };
 use oncekey_types::{NodeId, PreKeyKind};
 
-/// More keys than fetches, so that every fetch must get one.
+/// So many keys that every fetch gets one before the pool is rationed.
 const POOL: usize = 60;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,9 +31,8 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
 {
     let ms = Duration::from_millis;
     let round_trips = [("eu", "us", ms(80)), ("us", "asia", ms(120)), ("eu", "asia", ms(150))];
-    // These limits would withhold keys, and have nothing to do with distance.
-    let builder = oncekey_harness::builder().set("policy.per_caller_capacity", 0);
-    let mut cluster = builder.regions(Regions::new(&round_trips)?).start().await?;
+    let mut cluster =
+        oncekey_harness::builder().regions(Regions::new(&round_trips)?).start().await?;
     let bob = Bob::publish(&cluster, "bob", 1, POOL).await?;
     every_node_hands_out_keys(&cluster, &bob, "whole").await?;
 
@@ -51,7 +50,7 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
     every_node_hands_out_keys(&cluster, &bob, "killed").await?;
     in_flight.finish().await?;
 
-    bob.settle(&fetcher).await?;
+    bob.decide_all(&fetcher).await?;
     check_history(cluster.recorder())?;
     cluster.finish().await
 }

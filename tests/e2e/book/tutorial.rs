@@ -51,7 +51,10 @@ pub(super) async fn start_cluster(
 ) -> Result<(Process, String)> {
     let log = shell.file("dev.log");
     let script = format!("exec {} --base-port {base}", script.trim());
-    let mut dev = Process::spawn(shell.command(&script), &log)?;
+    let mut command = shell.command(&script);
+    // An operator's shell may have the settings of a real node, which must not reach these nodes.
+    command.env("ONCEKEY_NODE_ID", "7");
+    let mut dev = Process::spawn(command, &log)?;
     let printed = wait::until(LIMIT, "the cluster to start", async || {
         let printed = fs::read_to_string(&log)?;
         ensure!(dev.ended()?.is_none(), "`oncekey dev` has ended:\n{printed}");

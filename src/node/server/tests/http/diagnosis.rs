@@ -52,6 +52,20 @@ async fn a_diagnosis_says_why_a_sender_gets_no_key_and_writes_nothing() {
 }
 
 #[tokio::test]
+async fn a_device_of_libsignal_needs_no_device_list_although_it_signs_its_requests() {
+    let mut world = World::new().await;
+    world.bob = Device::new("carol", 1);
+    let carol = &mut world.bob;
+    let keys = carol.signal_keys_with_authentication();
+    let token = world.issuer.device_token("carol", 1);
+    world.node.ok(carol.publish_body(&keys).signed(carol).bearer(&token)).await;
+
+    let diagnosis = diagnose(&world, "").await;
+    assert_eq!(diagnosis["devices"][0]["signs"], true, "{diagnosis}");
+    assert!(!kinds(&diagnosis).contains(&"no_device_list"), "{diagnosis}");
+}
+
+#[tokio::test]
 async fn a_limit_recovers_although_the_shard_is_idle() {
     let limit = BucketPolicy { capacity: 1, refill_ms: 300 };
     let world = World::with(3, |config| config.node.policy.per_caller = limit).await;

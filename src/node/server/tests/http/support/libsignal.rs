@@ -47,8 +47,7 @@ impl Device {
             );
         }
 
-        let edwards = CompressedEdwardsY(*self.identity.public().as_bytes()).decompress().unwrap();
-        let identity = ByteString([&[5], &edwards.to_montgomery().0[..]].concat());
+        let identity = ByteString([&[5], &self.montgomery_identity()[..]].concat());
         let signed_prekey = self.curve_key();
         json!({
             "identity_key": {"kind": "curve25519", "key": identity},
@@ -56,6 +55,30 @@ impl Device {
             "signed_prekey": self.with_signature(signed_prekey),
             "pools": pools,
         })
+    }
+
+    /// The keys of an app that signs its requests, as `docs/reference/signatures.md` says.
+    pub(crate) fn signal_keys_with_authentication(&mut self) -> Value {
+        let lp =
+            |bytes: &[u8]| [&u16::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat();
+        let key = *self.authentication.public().as_bytes();
+        let message = [
+            lp(b"Oncekey v1 AK"),
+            lp(self.user.as_str().as_bytes()),
+            self.device.0.to_be_bytes().to_vec(),
+            lp(&self.montgomery_identity()),
+            lp(&key),
+        ];
+
+        let mut keys = self.signal_keys(1, 0);
+        keys["authentication_key"] = json!(ByteString::from(key));
+        keys["authentication_signature"] = json!(self.sign(&message.concat()));
+        keys
+    }
+
+    fn montgomery_identity(&self) -> [u8; 32] {
+        let edwards = CompressedEdwardsY(*self.identity.public().as_bytes()).decompress().unwrap();
+        edwards.to_montgomery().0
     }
 
     fn curve_key(&mut self) -> Value {
@@ -75,14 +98,18 @@ impl Device {
         json!({"id": self.next_prekey - 1, "key": ByteString(key)})
     }
 
-    /// libsignal puts the sign of the Edwards point into the last bit of a signature.
     fn with_signature(&self, mut prekey: Value) -> Value {
         let key = ByteString::from_text(prekey["key"].as_str().unwrap()).unwrap();
-        let pair = Ed25519KeyPair::from_seed_unchecked(&*self.identity.to_seed().unwrap()).unwrap();
-        let mut signature = pair.sign(&key.0).as_ref().to_vec();
-        signature[63] |= self.identity.public().as_bytes()[31] & 0x80;
-        prekey["signature"] = json!(ByteString(signature));
+        prekey["signature"] = json!(self.sign(&key.0));
         prekey
+    }
+
+    /// libsignal puts the sign of the Edwards point into the last bit of a signature.
+    fn sign(&self, message: &[u8]) -> ByteString {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&*self.identity.to_seed().unwrap()).unwrap();
+        let mut signature = pair.sign(message).as_ref().to_vec();
+        signature[63] |= self.identity.public().as_bytes()[31] & 0x80;
+        ByteString(signature)
     }
 }
 
