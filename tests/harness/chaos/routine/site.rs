@@ -50,7 +50,7 @@ pub(super) struct Site {
     /// It has the certificates, configurations and logs.
     dir: PathBuf,
     program: PathBuf,
-    /// The page's `node.toml`, which is that of node 1.
+    /// The page's `node.toml` for apps without a backend, which is that of node 1.
     template: String,
     disk_bytes: u64,
     command_limit: Duration,
@@ -62,7 +62,6 @@ impl Site {
     /// system.
     pub(super) async fn start(options: &Options, dir: &Path, recorder: Recorder) -> Result<Self> {
         let page = fs::read_to_string(Path::new(WORKSPACE).join(PAGE)).context(PAGE)?;
-        let template = page.split("```").find_map(|block| block.strip_prefix("toml\n"));
         let disks = options.out.join("disks");
         let mut site = Self {
             hosts: Hosts::new(&disks, 0)?,
@@ -72,7 +71,8 @@ impl Site {
             stopped_peaks: BTreeMap::new(),
             dir: dir.to_owned(),
             program: binary::find()?.canonicalize()?,
-            template: template.context("the production page has no configuration")?.to_owned(),
+            template: template_for_apps(&page)
+                .context("the production page lacks a configuration")?,
             disk_bytes: options.disk_bytes(),
             command_limit: options.time_limit(),
             recorder,
@@ -293,4 +293,12 @@ async fn output_of(command: Command) -> Result<Vec<u8>> {
     let output = tokio::process::Command::from(command).kill_on_drop(true).output().await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(output.stdout)
+}
+
+/// The `node.toml` of `page`, with the section `[auth]` that the page gives for apps with tokens.
+fn template_for_apps(page: &str) -> Option<String> {
+    let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("toml\n"));
+    let (node, _) = blocks.next()?.split_once("[auth]")?;
+    let auth = blocks.find(|block| block.contains("issuer = "))?;
+    Some(format!("{node}{auth}"))
 }
