@@ -101,14 +101,12 @@ impl Bob {
         for device in &self.devices {
             left = count_keys(device).await?.max(left);
         }
-        self.decide_all(fetcher).await?;
+        self.resend_undecided(fetcher).await?;
         let each = usize::try_from(left)? / DRAINERS + 1;
         // Requests of all users share a table in their shard, so the label contains the user.
         let drain = Load::new(format!("drain-{}", self.user), DRAINERS, each);
         Workload::start(fetcher, &drain).finish().await?;
-        let history = self.recorder.history()?;
-        let answered = history.fetches().filter(|fetch| fetch.answer().is_some());
-        self.resend(fetcher, answered.step_by(RESEND_EVERY), RESEND_MAX).await?;
+        self.resend_some_answered(fetcher).await?;
         for device in &self.devices {
             let count = count_keys(device).await?;
             ensure!(count == 0, "{count} keys are left after the drain");
@@ -116,10 +114,23 @@ impl Bob {
         Ok(())
     }
 
-    /// Sends every undecided request again. Unlike [`Self::settle`], this works with the default
-    /// limits, under which nobody can drain a pool.
-    pub async fn decide_all(&self, fetcher: &Fetcher) -> Result<()> {
+    /// Like [`Self::settle`], but leaves the keys in the pools, which nobody can drain with the
+    /// default limits.
+    pub async fn settle_without_draining(&self, fetcher: &Fetcher) -> Result<()> {
+        self.resend_undecided(fetcher).await?;
+        self.resend_some_answered(fetcher).await?;
+        // The counts let a checker see a key that was lost.
+        try_join_all(self.devices.iter().map(count_keys)).await.map(drop)
+    }
+
+    async fn resend_undecided(&self, fetcher: &Fetcher) -> Result<()> {
         self.resend(fetcher, self.recorder.history()?.undecided(), usize::MAX).await
+    }
+
+    async fn resend_some_answered(&self, fetcher: &Fetcher) -> Result<()> {
+        let history = self.recorder.history()?;
+        let answered = history.fetches().filter(|fetch| fetch.answer().is_some());
+        self.resend(fetcher, answered.step_by(RESEND_EVERY), RESEND_MAX).await
     }
 
     /// Sends those of the `operations` again that fetch this user's bundles, but no more than

@@ -50,7 +50,7 @@ async fn across_regions_keys_flow_while_a_link_is_cut_and_after_the_leader_is_ki
     every_node_hands_out_keys(&cluster, &bob, "killed").await?;
     in_flight.finish().await?;
 
-    bob.decide_all(&fetcher).await?;
+    bob.settle_without_draining(&fetcher).await?;
     check_history(cluster.recorder())?;
     cluster.finish().await
 }
