@@ -4,7 +4,7 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -35,8 +35,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_BODY: (&str, Bytes) = ("application/json", Bytes::new());
 /// Pause before the nodes are tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A request that still fails after this time is logged once. An election is usually over sooner.
+/// Failed attempts are logged once their request is this old. An election is usually over sooner.
 const WARN_AFTER: Duration = Duration::from_secs(3);
+/// The least time between two warnings. An import has dozens of requests that fail together.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
@@ -73,6 +75,7 @@ pub struct Admin {
     /// The position of the endpoint that answered last. It is tried first, so that a hanging node
     /// delays only one request.
     first: Arc<AtomicUsize>,
+    last_warning: Arc<Mutex<Option<Instant>>>,
     timeout: Duration,
 }
 
@@ -118,7 +121,7 @@ impl Admin {
         let endpoints = endpoints.collect::<Result<_, _>>()?;
 
         let http = Http::reusing_connections(connector, REQUEST_TIMEOUT);
-        Ok(Self { http, endpoints, first: Arc::default(), timeout })
+        Ok(Self { http, endpoints, first: Arc::default(), last_warning: Arc::default(), timeout })
     }
 
     /// Sends `value` in the header `authorization` of every request.
@@ -135,10 +138,10 @@ impl Admin {
     /// Returns a client for each single node. These clients do not retry.
     pub(crate) fn each_node(&self) -> impl Iterator<Item = Self> {
         self.endpoints.iter().map(|endpoint| Self {
-            http: self.http.clone(),
             endpoints: vec![endpoint.clone()],
             first: Arc::default(),
             timeout: Duration::ZERO,
+            ..self.clone()
         })
     }
 
@@ -237,7 +240,6 @@ impl Admin {
         read: impl AsyncFn(Response<Incoming>) -> anyhow::Result<T>,
     ) -> Result<T, AdminError> {
         let started = Instant::now();
-        let mut has_warned = false;
         loop {
             // Try each node once, beginning with the one that answered last.
             let mut failures = Vec::new();
@@ -263,19 +265,28 @@ impl Admin {
                         self.first.store(position, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(reason) => failures.push(format!("{endpoint}: {reason:#}")),
+                    Err(reason) => {
+                        let failure = format!("{endpoint}: {reason:#}");
+                        if started.elapsed() >= WARN_AFTER {
+                            self.warn(&failure);
+                        }
+                        failures.push(failure);
+                    }
                 }
             }
 
             if started.elapsed() >= self.timeout {
                 return Err(AdminError::Timeout { timeout: self.timeout, failures });
             }
-            if !has_warned && started.elapsed() >= WARN_AFTER {
-                let reasons = failures.join("; ");
-                tracing::warn!(reasons, "no node has served the request yet; trying again");
-                has_warned = true;
-            }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn warn(&self, failure: &str) {
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            tracing::warn!(failure, "no node has served the request yet");
+            *last_warning = Some(Instant::now());
         }
     }
 

@@ -37,7 +37,7 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  success
   1  failure; the last line on standard error says why
-  2  invalid command line or configuration, or a data folder of another node or version; nothing was started
+  2  invalid command line or configuration, or a data folder of another node, cluster or version; nothing was started
   3  the node has a disk or data fault, or was removed from its cluster; do not restart it as it is
   4  `device` needs you to accept or reject someone's changed keys
   5  `import` read the whole file, but refused some lines

@@ -39,7 +39,8 @@ pub enum TakeError {
     MixedClusters(#[from] MixedClusters),
     /// The records of the cluster may have fields that this program cannot check.
     #[error(
-        "the cluster has version {0}, which this program does not support: use a later program"
+        "the cluster has version {0}, which this program does not support: take the backup with the \
+         program that the nodes run"
     )]
     ClusterVersion(ClusterVersion),
     /// No reachable node has these ranges of hashes. This happens only in a backup without a

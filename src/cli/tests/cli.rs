@@ -120,8 +120,8 @@ fn a_command_says_why_it_retries_before_it_gives_up() {
     // Nothing can listen on port 0.
     let show = ["user", "show", "bob", "--admin", "http://127.0.0.1:0", "--timeout-s", "5"];
     let text = run(&show, 1);
-    let warning = text.lines().find(|line| line.contains("trying again"));
-    assert!(warning.is_some_and(|line| line.contains("http://127.0.0.1:0: ")), "{text}");
+    let warnings = Vec::from_iter(text.lines().filter(|line| line.contains("the request yet")));
+    assert!(matches!(warnings[..], [line] if line.contains("http://127.0.0.1:0: ")), "{text}");
 }
 
 #[test]

@@ -66,7 +66,8 @@ impl StartError {
         matches!(self, Self::Node(error) if error.is_fault())
     }
 
-    /// Whether the node cannot start until the operator changes its configuration or its program.
+    /// Whether the configuration is invalid, or names a certificate or a data folder that does not
+    /// fit. A restart will fail too.
     pub fn is_misconfiguration(&self) -> bool {
         matches!(self, Self::Certificate(_) | Self::Node(oncekey_raft::StartError::Config(_)))
     }

@@ -50,7 +50,7 @@ pub(super) struct Site {
     /// It has the certificates, configurations and logs.
     dir: PathBuf,
     program: PathBuf,
-    /// The page's `node.toml` for apps without a backend, which is that of node 1.
+    /// The page's `node.toml` of node 1, with the settings for tokens.
     template: String,
     disk_bytes: u64,
     command_limit: Duration,
