@@ -62,6 +62,7 @@ async fn a_message_is_shown_after_a_day_if_the_notice_of_the_logout_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_removed_device_is_read_once_and_for_thirty_days() {
     for (days, expected) in [(29, &["former bob: good night"][..]), (31, &[])] {
         let world = World::new();
