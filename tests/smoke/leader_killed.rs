@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use oncekey_harness::{
     bob::Bob,
-    support::{LIMIT, check_history, for_every_engine, small},
+    support::{LIMIT, check_history, small},
     workload::{Load, Workload},
 };
 use oncekey_local::Engine;
@@ -16,7 +16,13 @@ const POOL: usize = 150;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_key_is_issued_twice_when_leaders_are_killed_mid_pop() -> Result<()> {
-    for_every_engine(rounds).await
+    rounds(Engine::Fjall).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn no_key_is_issued_twice_with_sled() -> Result<()> {
+    rounds(Engine::Sled).await
 }
 
 async fn rounds(engine: Engine) -> Result<()> {

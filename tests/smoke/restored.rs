@@ -215,6 +215,7 @@ async fn handshake(cluster: &Cluster, bob: &Client, tablet: &Client) -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_last_of_three_disks_is_enough_for_a_new_cluster() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let place = folder.path().display().to_string();

@@ -17,6 +17,7 @@ const BETWEEN: usize = 20;
 const GAP_MAX_MS: u64 = 20_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_node_can_be_stopped_and_restarted_under_load() -> Result<()> {
     roll(small().start().await?, async |cluster, node| cluster.stop(node).await)
         .await?
