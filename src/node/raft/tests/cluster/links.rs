@@ -86,17 +86,28 @@ impl Links {
 /// long time.
 pub(crate) async fn linked(patient: &[NodeId]) -> (Cluster, BTreeMap<NodeId, Arc<Links>>) {
     let mut cluster = Cluster::planned(3, 1000);
+    let links = start_linked(&mut cluster, patient, |_| Location::default()).await;
+    cluster.formed().await;
+    (cluster, links)
+}
+
+/// Starts the nodes of a planned `cluster` as [`linked`] does, but does not form it.
+pub(crate) async fn start_linked(
+    cluster: &mut Cluster,
+    patient: &[NodeId],
+    location_of: impl Fn(NodeId) -> Location,
+) -> BTreeMap<NodeId, Arc<Links>> {
     let mut all = BTreeMap::new();
     for id in cluster.members.keys().copied().collect::<Vec<_>>() {
-        let links = Arc::new(Links::of(&cluster, id));
+        let links = Arc::new(Links::of(cluster, id));
         let mut config = cluster.config(id);
         config.environment.network = links.network();
+        config.location = location_of(id);
         if patient.contains(&id) {
             config.timing.node_timeout_ms = 60_000;
         }
         all.insert(id, links);
         cluster.start_with(config).await;
     }
-    cluster.formed().await;
-    (cluster, all)
+    all
 }

@@ -18,6 +18,7 @@ mod large;
 mod leadership_transfer;
 mod links;
 mod membership;
+mod minority;
 mod moved;
 mod old_disk;
 mod paused_leader;

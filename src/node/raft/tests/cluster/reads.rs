@@ -24,6 +24,8 @@ struct Proxy {
     lagging: Arc<Mutex<Option<String>>>,
     /// The kinds of the requests that nodes have sent to read Bob's records.
     reads: Arc<Mutex<Vec<u8>>>,
+    /// The term of the vote in the last request for a read index.
+    last_term: Arc<Mutex<Option<u64>>>,
 }
 
 impl Proxy {
@@ -45,6 +47,10 @@ impl Proxy {
             return self.lagging.lock().as_deref() != Some(address);
         }
 
+        if kind == GET_READ_INDEX {
+            *self.last_term.lock() = term_of_vote(frame);
+        }
+
         let names_bob = frame.windows(4).any(|bytes| bytes == b"\x03bob");
         if names_bob || kind == GET_READ_INDEX {
             self.reads.lock().push(kind);
@@ -57,6 +63,13 @@ pub(crate) fn request_kind(frame: &[u8]) -> Option<u8> {
     let ((_id, _position, kind), _): ((u64, u64, u8), usize) =
         bincode::serde::decode_from_slice(frame, bincode::config::standard()).ok()?;
     Some(kind)
+}
+
+/// A request for a read index begins with the shard and the vote, and a vote with its term.
+fn term_of_vote(frame: &[u8]) -> Option<u64> {
+    let ((_header, _shard, term), _): (((u64, u64, u8), ShardId, Option<u64>), usize) =
+        bincode::serde::decode_from_slice(frame, bincode::config::standard()).unwrap();
+    term
 }
 
 /// Forwards the greeting and each later frame that `passes`.
@@ -167,5 +180,34 @@ async fn a_replica_that_lags_makes_no_read_stale() {
     submit(&scene.cluster.nodes[&scene.leader], fetch_command(1)).await;
     for node in scene.cluster.nodes.keys() {
         assert_eq!(scene.status_at(*node).await.pools[0].count, KEYS - 1, "node {node}");
+    }
+}
+
+/// With an older vote, a follower could confirm a leader that it has helped to replace.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_carries_the_newest_vote_of_its_node() {
+    let scene = Scene::start().await;
+    let [reader, other] = scene.followers;
+    let node = |id: NodeId| &scene.cluster.nodes[&id];
+    let id = node(reader).shard_of(&bob());
+    scene.status_at(reader).await;
+
+    for (request, leader) in (1..).zip([other, scene.leader, other, scene.leader]) {
+        let deadline = Instant::now() + DEADLINE;
+        // On a busy machine it may not be elected in time.
+        while let Err(error) = node(leader).transfer_leader(id, leader, deadline).await {
+            assert!(Instant::now() < deadline, "{error}");
+        }
+
+        // A replica that has applied an entry of a term has a vote of that term or a later one.
+        let term = shard(node(leader), id).term;
+        submit(node(leader), fetch_command(request)).await;
+        let logged = shard(node(leader), id).last_log;
+        let has_entry = |_: &Node| shard(node(reader), id).applied >= logged;
+        scene.cluster.wait("the reader has the entry", has_entry).await;
+
+        scene.status_at(reader).await;
+        let sent = *scene.proxy.last_term.lock();
+        assert!(sent >= Some(term), "in term {term}, a read has a vote of term {sent:?}");
     }
 }

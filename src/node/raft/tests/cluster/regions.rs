@@ -10,13 +10,13 @@ async fn start_in(cluster: &mut Cluster, node: NodeId, region: &str) {
     cluster.start_with(NodeConfig { location, ..cluster.config(node) }).await;
 }
 
-async fn vote_in(node: &Node, regions: &[&str]) -> Result<(), ChangeError> {
+pub(crate) async fn vote_in(node: &Node, regions: &[&str]) -> Result<(), ChangeError> {
     let regions = regions.iter().copied().map(str::to_owned).collect();
     change_membership(node, MembershipChange::SetVotingRegions { regions }).await
 }
 
 /// Waits until every shard has these `voters` and `learners`, and each of them serves its replica.
-async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]) {
+pub(crate) async fn placed(cluster: &Cluster, voters: [u64; 3], learners: &[u64]) {
     let voters = voters.map(NodeId);
     let learners = Vec::from_iter(learners.iter().copied().map(NodeId));
     let is_placed = |node: &Node| {
