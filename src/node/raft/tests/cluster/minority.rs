@@ -9,6 +9,7 @@ use super::{
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
+/// These are patient, so they do not notice that they are cut off.
 const MINORITY: [NodeId; 2] = [LEADER, FOLLOWER];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +57,13 @@ async fn the_minority_answers_no_read(cluster: &Cluster, links: &BTreeMap<NodeId
             }
         }
     }
-    submit(&cluster.nodes[&majority[0]], fetch_command(2)).await;
+
+    let writer = &cluster.nodes[&majority[0]];
+    let deadline = Instant::now() + DEADLINE;
+    // On a busy machine, the election may take so long that it counts as an outage.
+    while let Err(error) = try_submit(writer, fetch_command(2)).await {
+        assert!(Instant::now() < deadline, "{error}");
+    }
 
     let query = summary(bob(), DeviceId(1));
     let read = follower.query(&query, Instant::now() + Duration::from_secs(1)).await;

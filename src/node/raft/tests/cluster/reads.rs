@@ -192,6 +192,7 @@ async fn a_read_carries_the_newest_vote_of_its_node() {
     let id = node(reader).shard_of(&bob());
     scene.status_at(reader).await;
 
+    let mut sent = Vec::new();
     for (request, leader) in (1..).zip([other, scene.leader, other, scene.leader]) {
         let deadline = Instant::now() + DEADLINE;
         // On a busy machine it may not be elected in time.
@@ -206,8 +207,14 @@ async fn a_read_carries_the_newest_vote_of_its_node() {
         let has_entry = |_: &Node| shard(node(reader), id).applied >= logged;
         scene.cluster.wait("the reader has the entry", has_entry).await;
 
+        // On a busy machine the reader may have been elected, and then it asks nobody.
+        scene.proxy.last_term.lock().take();
         scene.status_at(reader).await;
-        let sent = *scene.proxy.last_term.lock();
-        assert!(sent >= Some(term), "in term {term}, a read has a vote of term {sent:?}");
+        sent.extend(scene.proxy.last_term.lock().map(|voted| (term, voted)));
+    }
+
+    assert!(!sent.is_empty(), "the reader has never asked for a read index");
+    for (term, voted) in sent {
+        assert!(voted >= term, "in term {term}, a read has a vote of term {voted}");
     }
 }
