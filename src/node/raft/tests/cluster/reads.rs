@@ -67,7 +67,8 @@ pub(crate) fn request_kind(frame: &[u8]) -> Option<u8> {
 
 /// A request for a read index begins with the shard and the vote, and a vote with its term.
 fn term_of_vote(frame: &[u8]) -> Option<u64> {
-    let ((_header, _shard, term), _): (((u64, u64, u8), ShardId, Option<u64>), usize) =
+    type Header = (u64, u64, u8);
+    let ((_header, _shard, term), _): ((Header, ShardId, Option<u64>), usize) =
         bincode::serde::decode_from_slice(frame, bincode::config::standard()).unwrap();
     term
 }
