@@ -323,6 +323,11 @@ impl Applier {
         if self.header.is_discarded {
             return Err("there is an entry for a discarded replica".into());
         }
+        debug_assert_eq!(
+            entry.log_id.index,
+            self.header.next_index(),
+            "entries are applied without a gap"
+        );
 
         let began = Instant::now();
         let mut effect = match &entry.payload {

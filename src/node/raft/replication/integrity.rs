@@ -330,6 +330,10 @@ impl Integrity {
     /// Adds the checksum after a newly applied entry to the history.
     pub(crate) fn record(&self, applied: ChecksumAt) {
         self.history.send_modify(|history| {
+            debug_assert!(
+                history.back().is_none_or(|last| last.index < applied.index),
+                "the history is sorted by index, for a binary search"
+            );
             if history.len() == HISTORY_ENTRIES {
                 history.pop_front();
             }

@@ -274,6 +274,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        debug_assert!(
+            self.vote().is_none_or(|last| last.leader_id.term <= vote.leader_id.term),
+            "the term never falls"
+        );
         let bytes = codec::encode_vote(vote).map_err(|error| self.faults.raise_io(&error))?;
         let (done, durable) = self.waiter();
 
@@ -310,9 +314,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let mut first = None;
-        let mut last = None;
+        let mut last = self.last();
         let mut payloads = Vec::new();
         for entry in entries {
+            debug_assert!(
+                last.is_none_or(|last| last.index + 1 == entry.log_id.index),
+                "entries are appended without a gap"
+            );
             first.get_or_insert(entry.log_id.index);
             last = Some(entry.log_id);
             let bytes =
@@ -332,7 +340,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        let from = last.map_or(0, |last| last.index + 1);
+        let from = last.next_index();
+        debug_assert!(from >= self.committed().next_index(), "no committed entry is truncated");
         self.wal.truncate(self.group, from, None);
         let mut positions = self.positions.lock();
         positions.last = positions.last.min(last).max(positions.purged);
@@ -340,6 +349,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+        debug_assert!(self.purged().index() <= Some(upto.index), "the purged index never falls");
         let marker = codec::encode_log_id(&upto).map_err(|error| self.faults.raise_io(&error))?;
         self.wal.purge(self.group, upto.index, marker, None);
         let mut positions = self.positions.lock();

@@ -234,7 +234,7 @@ mod tests {
         let state = MemoryState::new();
         let mut machine = open(&state).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "there is no state yet");
-        let applied = LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 7);
+        let applied = LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 0);
         let entry = Entry { log_id: applied, payload: EntryPayload::Blank };
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
         let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();

@@ -1,7 +1,8 @@
 //! openraft's test suite for storage, on our log and state machine with real disks.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
+use futures_util::{Stream, TryStreamExt as _, stream};
 use oncekey_storage::{
     disk::RealDisk,
     state::{EngineKind, StateEngine},
@@ -9,7 +10,8 @@ use oncekey_storage::{
 };
 use oncekey_types::ShardId;
 use openraft::{
-    StorageError,
+    EntryPayload, LogIdOptionExt as _, OptionalSend, StorageError,
+    storage::{EntryResponder, RaftStateMachine},
     testing::log::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
@@ -21,8 +23,9 @@ use crate::{
         integrity::Integrity,
         log_store::LogStore,
         metrics::{NodeMetrics, ShardMetrics},
-        state_machine::StateMachine,
-        types::TypeConfig,
+        snapshot::{ShardSnapshot, SnapshotOf},
+        state_machine::{SnapshotBuilder, StateMachine},
+        types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig},
         watchers::Watchers,
     },
 };
@@ -31,8 +34,8 @@ struct Builder {
     engine: EngineKind,
 }
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, GapFiller, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, GapFiller), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let faults = FaultSink::default();
 
@@ -57,7 +60,53 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         )
         .await
         .unwrap();
-        Ok((dir, log, machine))
+        Ok((dir, log, GapFiller(machine)))
+    }
+}
+
+/// The suite applies entries with gaps between their indexes, which Raft never does and our state
+/// machine asserts against. This applies a blank entry for each missing index.
+struct GapFiller(StateMachine);
+
+impl RaftStateMachine<TypeConfig> for GapFiller {
+    type SnapshotData = ShardSnapshot;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        let mut next = self.0.applied_state().await?.0.next_index();
+        let mut filled = Vec::new();
+        for (entry, responder) in entries.try_collect::<Vec<_>>().await? {
+            for index in next..entry.log_id.index {
+                let log_id = LogId::new(entry.log_id.leader_id, index);
+                filled.push(Ok((Entry { log_id, payload: EntryPayload::Blank }, None)));
+            }
+            next = entry.log_id.index + 1;
+            filled.push(Ok((entry, responder)));
+        }
+        self.0.apply(stream::iter(filled)).await
+    }
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        self.0.applied_state().await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.0.get_snapshot_builder().await
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: ShardSnapshot,
+    ) -> io::Result<()> {
+        self.0.install_snapshot(meta, snapshot).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {
+        self.0.get_current_snapshot().await
     }
 }
 
