@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_file_belongs_to_the_innermost_target() {
         for (file, name, is_first_tier) in [
-            ("src/node/raft/group/batcher.rs", "oncekey_raft", true),
+            ("src/node/raft/shard/batcher.rs", "oncekey_raft", true),
             ("src/node/raft/tests/cluster/split.rs", "cluster", false),
             ("src/cli/shared/logging.rs", "oncekey_cli", true),
             ("tests/harness/tests/damaged.rs", "damaged", false),

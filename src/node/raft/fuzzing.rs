@@ -22,15 +22,16 @@ use crate::{
         member::{Announcement, Incarnation, Location, Member, NodeInfo, Protocols},
         state::{ClusterCommand, ClusterState},
     },
-    group::forwarder::{ForwardCommands, Outcomes},
     membership::{group::Propose, join::Join},
-    node::{follower_read::ReadLeader, protocol},
+    node::protocol,
     replication::{
         codec::{self, StateHeader},
         network::Append,
         outgoing::PullSnapshot,
         types::{Entry, LogId, Proposal, StoredMembership, Vote},
     },
+    requests::follower_read::ReadLeader,
+    shard::forwarder::{ForwardCommands, Outcomes},
     transport::{
         pool::{ListPeers, Peers},
         wire::{self, Class, Hello, HelloReply, Purpose, Request, RequestHead},

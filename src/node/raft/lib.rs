@@ -20,12 +20,12 @@
 //!
 //! # A fetch
 //!
-//! 1. [`Node::fetch`] (`node/requests.rs`) looks up the user's shard and its leader
-//!    (`node/routing.rs`). It repeats the following steps when either changes, until it has an
+//! 1. [`Node::fetch`] (`requests/commands.rs`) looks up the user's shard and its leader
+//!    (`requests/routing.rs`). It repeats the following steps when either changes, until it has an
 //!    outcome or reaches its deadline. That is safe, because commands are idempotent.
-//! 2. If another node leads, `group/forwarder.rs` sends it the command, in one frame with others
+//! 2. If another node leads, `shard/forwarder.rs` sends it the command, in one frame with others
 //!    that are ready. `transport/` carries the frame, and `node/service.rs` receives it there.
-//! 3. On the leader, `group/batcher.rs` puts the waiting commands into one log entry, adds the time
+//! 3. On the leader, `shard/batcher.rs` puts the waiting commands into one log entry, adds the time
 //!    and the limits that apply, and proposes the entry to openraft. An entry costs far more than a
 //!    command in it, so the throughput comes from this step.
 //! 4. openraft appends the entry to the write-ahead log through `replication/log_store.rs`, and
@@ -41,10 +41,10 @@
 //! # Reads
 //!
 //! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and
-//! returns its commit index (Raft's ReadIndex, in `group/leadership.rs`). With three voters, a
+//! returns its commit index (Raft's ReadIndex, in `group/read_index.rs`). With three voters, a
 //! follower's request is itself that confirmation. The node that got the
 //! query waits until its own replica has applied that index, and answers from there. If it has no
-//! replica, or the replica lags, the leader answers (`node/follower_read.rs`).
+//! replica, or the replica lags, the leader answers (`requests/follower_read.rs`).
 //! [`Node::query_local`] and [`Node::query_any_replica`] read one replica without a quorum, and the
 //! result says how stale it may be.
 //!
@@ -52,7 +52,7 @@
 //!
 //! openraft's timers are off, because they are fixed when a group starts and cannot follow the
 //! distance between nodes. Instead each node pings each other one, and the reply lists the groups
-//! that it leads (`group/pings.rs`, ADR 8). When a leader is silent for longer than [`Timing`] and
+//! that it leads (`liveness/pings.rs`, ADR 8). When a leader is silent for longer than [`Timing`] and
 //! its measured round trip allow, the other voters campaign in turn, each after a pre-vote
 //! (`group/elections.rs`). Time decides only who leads, never what is safe: nothing relies on a
 //! lease.
@@ -69,23 +69,23 @@
 //! leads, so the others elect a new leader (`group/monitor.rs`). If only the link between two nodes
 //! is cut, a third one relays their connections (`transport/routes.rs`, ADR 16). A link that loses
 //! only large packets counts as cut, because greetings and some pings are padded
-//! (`transport/wire.rs`). A full disk stops uploads only if the quorum needs it (`node/quota.rs`).
+//! (`transport/wire.rs`). A full disk stops uploads only if the quorum needs it (`requests/quota.rs`).
 //!
 //! # Snapshots
 //!
 //! The state on disk is its own snapshot, so building a snapshot only makes a checkpoint. After
-//! that, `node/purge.rs` purges the log, but keeps the entries that some member of the group may
+//! that, `upkeep/purge.rs` purges the log, but keeps the entries that some member of the group may
 //! still lack. A follower that needs purged entries pulls the leader's state in pieces
-//! (`replication/transfer.rs`), and then replaces its own state in one step (`group/snapshots.rs`).
+//! (`replication/transfer.rs`), and then replaces its own state in one step (`repair/snapshots.rs`).
 //!
 //! # Damage
 //!
 //! Raft makes the logs equal, but cannot tell whether a bad disk or a bug has changed a replica's
 //! state. So each replica keeps a checksum of its records, and compares it with those of the voters
 //! twice a second (`replication/comparison.rs`). Twice a day it verifies that its records still add
-//! up to that checksum (`group/scrub.rs`). A replica that is outvoted or cannot read its records
+//! up to that checksum (`repair/scrub.rs`). A replica that is outvoted or cannot read its records
 //! stops serving (`replication/integrity.rs`), and replaces its state by a snapshot while it goes
-//! on voting and appending (`group/snapshots.rs`, ADR 24).
+//! on voting and appending (`repair/snapshots.rs`, ADR 24).
 //!
 //! # Members
 //!
@@ -108,10 +108,10 @@
 //! # Splits
 //!
 //! A cluster begins with one shard. When it has more nodes than a shard has replicas, the leader of
-//! the membership group adds an empty shard (`node/growth.rs`), and every node starts its group
+//! the membership group adds an empty shard (`split/growth.rs`), and every node starts its group
 //! (`node/group_builder.rs`). The leader of the old shard then hands half of its users over, in
-//! short rounds (`node/split.rs`, ADR 18). A request for a user who is being moved waits for the
-//! new owner. Afterwards `node/maintenance.rs` deletes the old records.
+//! short rounds (`split/rounds.rs`, ADR 18). A request for a user who is being moved waits for the
+//! new owner. Afterwards `upkeep/maintenance.rs` deletes the old records.
 //!
 //! # Folders
 //!
@@ -142,13 +142,21 @@
 
 mod cluster;
 pub mod environment;
+mod failover;
 #[cfg(feature = "test-util")]
 pub mod fuzzing;
 mod group;
+mod liveness;
 mod membership;
 mod node;
+mod repair;
 mod replication;
+mod requests;
+mod shard;
+mod split;
+mod status;
 mod transport;
+mod upkeep;
 
 pub use cluster::{
     exclusion::Exclusion,
@@ -158,28 +166,11 @@ pub use cluster::{
     version::{NodeVersions, VersionRefusal, VersionState},
 };
 pub use environment::{Environment, fault::Fault, trace};
-pub use group::{
-    alarm::GroupAlarm,
-    liveness::{PeerPath, Timing},
-    scrub::ScrubResult,
-    voters::ChangeError,
-};
+pub use failover::alarm::GroupAlarm;
+pub use group::voters::ChangeError;
+pub use liveness::detector::{PeerPath, Timing};
 pub use membership::usage::CopyProgress;
-pub use node::{
-    backup::{Backup, LocalReplica},
-    config::NodeConfig,
-    count::UserCount,
-    error::{BackupError, StartError, SubmitError},
-    growth::{RunningSplit, SplitStatus},
-    local_read::LocalRead,
-    reports::{
-        GroupAlarmReport, NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals,
-    },
-    requests::{Committed, LinearizableRead},
-    running::Node,
-    scrubber::CheckProgress,
-    status::{MemberStatus, MembershipStatus, NodeStatus, PlacementStatus, ShardStatus},
-};
+pub use node::{config::NodeConfig, error::StartError, running::Node};
 #[cfg(feature = "failpoints")]
 pub use oncekey_storage::failpoint;
 pub use oncekey_storage::{
@@ -188,6 +179,7 @@ pub use oncekey_storage::{
     state::{EngineKind, StateTimes},
     wal::{WalStats, WalTimes},
 };
+pub use repair::scrub::ScrubResult;
 #[cfg(feature = "test-util")]
 pub use replication::applier::Corruption;
 pub use replication::{
@@ -195,3 +187,18 @@ pub use replication::{
     metrics::{KINDS, NodeMetrics, POOL_SIZES, ShardMetrics},
     watchers::Watch,
 };
+pub use requests::{
+    backup::{Backup, LocalReplica},
+    commands::{Committed, LinearizableRead},
+    error::{BackupError, SubmitError},
+    local_read::LocalRead,
+};
+pub use split::growth::{RunningSplit, SplitStatus};
+pub use status::{
+    count::UserCount,
+    node_status::{MemberStatus, MembershipStatus, NodeStatus, PlacementStatus, ShardStatus},
+    reports::{
+        GroupAlarmReport, NodeHealth, NodeReport, RepairReport, ServerAlarm, ShardReport, Totals,
+    },
+};
+pub use upkeep::scrubber::CheckProgress;

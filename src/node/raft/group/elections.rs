@@ -24,7 +24,8 @@ use openraft::{metrics::RaftMetrics, raft::VoteRequest};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
-    group::{alarm::GroupAlarm, raft_group::Group},
+    failover::alarm::GroupAlarm,
+    group::raft_group::Group,
     replication::{
         network::RequestVote,
         types::{TypeConfig, Vote},
@@ -147,7 +148,7 @@ async fn campaign(group: Arc<Group>, last: Vote) {
     let voter_sets = group.raft_metrics().membership_config.membership().get_joint_config().clone();
     if group.quorum_agrees(&voter_sets, would_vote).await && is_only_candidate() {
         tracing::info!(shard = %group.name(), term, "starting an election");
-        // This fails only if openraft has stopped, which `node::maintenance` reports.
+        // This fails only if openraft has stopped, which `upkeep::maintenance` reports.
         let _ = group.raft.trigger().elect(false).await;
     }
 }

@@ -35,15 +35,16 @@ use tokio::{
 
 use crate::{
     environment::{poll::poll_once, ticks::Ticks},
-    group::{
+    failover::{
         alarm::{GroupAlarm, Stall},
-        compare,
-        elections::{ElectionPriority, ElectionTimer},
-        liveness::{Fitness, Liveness},
-        raft_group::{Destination, Group},
         slow_commits::{STANDBY_AFTER_SLOWNESS, SlowCommits},
-        snapshots,
     },
+    group::{
+        elections::{ElectionPriority, ElectionTimer},
+        raft_group::{Destination, Group},
+    },
+    liveness::detector::{Fitness, Liveness},
+    repair::{compare, snapshots},
     replication::{
         backlog::WorkStatus,
         integrity::Condition,
@@ -265,7 +266,7 @@ impl Monitor {
         if node.liveness_changed || now >= self.heartbeat_at {
             self.heartbeat_at = self.group.pool.ticks.next(HEARTBEAT_EVERY);
             // The monitor must not wait, so the heartbeat is skipped if openraft's queue is full.
-            // If openraft has stopped, `node::maintenance` reports that.
+            // If openraft has stopped, `upkeep::maintenance` reports that.
             let _ = poll_once(self.group.raft.trigger().heartbeat());
         }
     }

@@ -25,12 +25,9 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     cluster::state::{ClusterState, group_name},
     environment::{Blocking, fault::chain, poll::poll_once},
-    group::{
-        alarm::GroupAlarm,
-        liveness::{Liveness, ReadPoint},
-        replica::Replica,
-        slow_commits::STANDBY_AFTER_SLOWNESS,
-    },
+    failover::{alarm::GroupAlarm, slow_commits::STANDBY_AFTER_SLOWNESS},
+    group::replica::Replica,
+    liveness::detector::{Liveness, ReadPoint},
     replication::{
         applier::ApplyThread,
         comparison::{ChecksumAt, Comparison},
@@ -54,7 +51,7 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 const COMPARISON_MAX: Duration = Duration::from_secs(20);
 
 /// An openraft instance with its log and its state, and what this node knows about the group's
-/// leader. `rpc.rs`, `leadership.rs`, `voters.rs` and `scrub.rs` add further methods.
+/// leader. `rpc.rs`, `read_index.rs`, `voters.rs` and `scrub.rs` add further methods.
 pub(crate) struct Group {
     /// The shard, or the membership group.
     pub(crate) id: ShardId,
@@ -183,7 +180,7 @@ impl Group {
     /// The node that leads and can serve, as far as this node knows. Another node's claim to lead
     /// counts only if this replica follows no live leader, because a deposed leader may still make
     /// that claim.
-    pub(super) fn live_leader(&self) -> Option<NodeId> {
+    pub(crate) fn live_leader(&self) -> Option<NodeId> {
         if self.leads() {
             return Some(self.me);
         }
@@ -191,7 +188,7 @@ impl Group {
     }
 
     /// The other node that this replica follows, if that is alive and says that it leads.
-    pub(super) fn followed_leader(&self) -> Option<NodeId> {
+    pub(crate) fn followed_leader(&self) -> Option<NodeId> {
         self.leader().filter(|leader| self.has_contact_with(*leader))
     }
 
@@ -225,12 +222,12 @@ impl Group {
     }
 
     /// See [`ClusterState::rank`].
-    pub(super) fn rank(&self, node: NodeId) -> usize {
+    pub(crate) fn rank(&self, node: NodeId) -> usize {
         self.cluster.borrow().rank(node)
     }
 
     /// How long a healthy node may pause.
-    pub(super) fn node_timeout(&self) -> Duration {
+    pub(crate) fn node_timeout(&self) -> Duration {
         Duration::from_millis(self.liveness.timing.node_timeout_ms)
     }
 
@@ -241,7 +238,7 @@ impl Group {
 
     /// Whether this node and the voters that pass `test` are a quorum. During a change of voters,
     /// that is a majority of both the old and the new ones.
-    pub(super) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
         let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
         is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
     }
@@ -283,7 +280,7 @@ impl Group {
     /// Describes this replica's state as a snapshot, if it has the entry `needed` and is not
     /// discarded. Entries that a damaged replica has skipped count as applied, because its repair
     /// will apply them.
-    pub(super) fn state_with(&self, needed: Option<LogId>) -> Option<SnapshotMeta> {
+    pub(crate) fn state_with(&self, needed: Option<LogId>) -> Option<SnapshotMeta> {
         let header = read_header(&self.store).ok().filter(|header| !header.is_discarded)?;
         // If Raft is ahead of the header, the header's members may be outdated. That is harmless,
         // because Raft ignores a snapshot that it has already applied.
@@ -503,7 +500,7 @@ impl Group {
     }
 
     /// Whether `leader` is alive and has recently said that it leads.
-    pub(super) fn has_contact_with(&self, leader: NodeId) -> bool {
+    pub(crate) fn has_contact_with(&self, leader: NodeId) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.liveness.timeout(leader);
         let contact = *self.leader_contact.lock();
         contact.is_some_and(|(last, at)| last == leader && is_recent(at))

@@ -1,5 +1,5 @@
-//! Requests a snapshot for a replica, and discards a replica that has moved away. `snapshots.rs`
-//! fetches what is requested here.
+//! Requests a snapshot for a replica, and discards a replica that has moved away.
+//! `repair/snapshots.rs` fetches what is requested here.
 //!
 //! A node that is no longer a member of a group *discards* its replica: it installs an empty
 //! snapshot, which has the leader's last applied log id and membership but no records. For Raft
@@ -41,9 +41,9 @@ pub(crate) struct Replica {
     /// cannot grow meanwhile.
     appends: RwLock<()>,
     request: watch::Sender<Option<SnapshotRequest>>,
-    pub(super) space: Arc<StagingSpace>,
+    pub(crate) space: Arc<StagingSpace>,
     /// Whether the replica needs a snapshot that does not fit on the disk.
-    pub(super) lacks_room: AtomicBool,
+    pub(crate) lacks_room: AtomicBool,
 }
 
 #[derive(Clone, Copy)]
@@ -79,23 +79,23 @@ impl Replica {
     }
 
     /// Asks for a snapshot that has the entry `needed`.
-    pub(super) fn request(&self, needed: Option<LogId>) {
+    pub(crate) fn request(&self, needed: Option<LogId>) {
         self.request.send_replace(Some(SnapshotRequest { needed }));
     }
 
-    pub(super) fn end_request(&self) {
+    pub(crate) fn end_request(&self) {
         self.request.send_if_modified(|request| request.take().is_some());
     }
 
-    pub(super) fn requested_entry(&self) -> Option<LogId> {
+    pub(crate) fn requested_entry(&self) -> Option<LogId> {
         self.request.borrow().and_then(|request| request.needed)
     }
 
-    pub(super) async fn requested(&self) {
+    pub(crate) async fn requested(&self) {
         let _ = self.request.subscribe().wait_for(Option::is_some).await;
     }
 
-    pub(super) async fn request_ended(&self) {
+    pub(crate) async fn request_ended(&self) {
         let _ = self.request.subscribe().wait_for(Option::is_none).await;
     }
 
@@ -133,7 +133,7 @@ impl Replica {
     /// Tells Raft to continue after `snapshot`. Raft ignores the snapshot if this replica is
     /// already past it, or if `leader`, the leader's vote, is older than this node's. Returns this
     /// node's vote once all entries up to the snapshot are durable.
-    pub(super) async fn hand_to_raft(
+    pub(crate) async fn hand_to_raft(
         &self,
         leader: Vote,
         snapshot: SnapshotOf,

@@ -9,7 +9,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     environment::fault::chain,
-    group::{alarm::GroupAlarm, elections, raft_group::Group},
+    failover::alarm::GroupAlarm,
+    group::{elections, raft_group::Group},
     replication::{
         network::{AppendResponse, Installed},
         plausible,
@@ -161,7 +162,7 @@ impl Group {
     /// Answers [`InstallSnapshot`](crate::replication::network::InstallSnapshot).
     ///
     /// The request carries no data. Unless this replica's state has the entry `needed`, the task in
-    /// `snapshots.rs` fetches a newer state, and the reply is `None` until that is installed.
+    /// `repair/snapshots.rs` fetches a newer state, and the reply is `None` until that is installed.
     pub(crate) async fn install_snapshot(
         &self,
         vote: Vote,

@@ -27,7 +27,7 @@ use crate::{
         state::{ClusterRefusal, ClusterState},
     },
     environment::fault::chain,
-    group::{leadership::LAG_MAX, raft_group::Group},
+    group::{raft_group::Group, read_index::LAG_MAX},
     replication::types::LogId,
     transport::pool::ListPeers,
 };

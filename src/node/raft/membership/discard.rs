@@ -18,9 +18,10 @@ use crate::{
         fault::{BoxError, chain},
         throttle::Throttle,
     },
-    group::{raft_group::Group, shard::Shard, voters::GroupChange},
+    group::{raft_group::Group, voters::GroupChange},
     membership::groups::Groups,
     replication::{codec::decode_header, types::Vote},
+    shard::handle::Shard,
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);

@@ -26,11 +26,12 @@ use crate::{
         state::{ClusterCommand, ClusterResult, ClusterState},
     },
     environment::throttle::Throttle,
-    group::{batcher::LeaderError, raft_group::Group, voters::ChangeError},
+    group::{raft_group::Group, voters::ChangeError},
     replication::{
         codec,
         types::{EntryResult, Proposal},
     },
+    shard::batcher::LeaderError,
 };
 
 /// Pause before the leader is asked again.

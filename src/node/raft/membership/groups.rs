@@ -14,14 +14,12 @@ use tokio::time::Instant;
 use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::{DiskGauge, cluster_clock::ClusterClock},
-    group::{
-        alarm::GroupAlarm,
-        liveness::{Fitness, Leads, Liveness, ReadPoint},
-        raft_group::Group,
-        shard::Shard,
-    },
+    failover::alarm::GroupAlarm,
+    group::raft_group::Group,
+    liveness::detector::{Fitness, Leads, Liveness, ReadPoint},
     membership::group::MembershipGroup,
     replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
+    shard::handle::Shard,
     transport::pool::PeerPool,
 };
 

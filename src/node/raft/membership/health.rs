@@ -13,7 +13,7 @@ use std::{
 use oncekey_types::NodeId;
 
 use crate::{
-    group::liveness::Timing,
+    liveness::detector::Timing,
     membership::{groups::Groups, usage::DiskUsage},
 };
 

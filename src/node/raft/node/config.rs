@@ -13,7 +13,7 @@ use crate::{
         member::{Location, Member, Protocols},
     },
     environment::Environment,
-    group::liveness::Timing,
+    liveness::detector::Timing,
     node::error::StartError,
 };
 

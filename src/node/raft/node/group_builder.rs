@@ -19,15 +19,8 @@ use crate::{
         fault::{Fault, FaultSink, chain},
         throttle::Throttle,
     },
-    group::{
-        batcher::{Batcher, Proposer},
-        forwarder::Forwarder,
-        liveness::Liveness,
-        raft_group::Group,
-        read_ahead::ReadAhead,
-        replica::Replica,
-        shard::{DISK_READS_MAX, Shard},
-    },
+    group::{raft_group::Group, replica::Replica},
+    liveness::detector::Liveness,
     membership::{
         group::MembershipGroup,
         groups::{Groups, Shards},
@@ -46,6 +39,12 @@ use crate::{
         state_machine::{Raft, StateMachine},
         types::TypeConfig,
         watchers::Watchers,
+    },
+    shard::{
+        batcher::{Batcher, Proposer},
+        forwarder::Forwarder,
+        handle::{DISK_READS_MAX, Shard},
+        read_ahead::ReadAhead,
     },
     transport::pool::PeerPool,
 };
@@ -326,7 +325,7 @@ fn raft_config(config: &NodeConfig) -> Result<openraft::Config, StartError> {
         election_timeout_max: 10_000,
         max_payload_entries: 256,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.log_entries_max),
-        // openraft must not purge by itself. Only `node::purge` knows which entries followers still
+        // openraft must not purge by itself. Only `upkeep::purge` knows which entries followers still
         // need.
         max_in_snapshot_log_to_keep: u64::MAX,
         // The queue is large so that incoming appends never wait for room in it. Appends that

@@ -11,12 +11,10 @@ use crate::{
     cluster::state::{ClusterState, MembershipChange},
     group::voters::{ChangeError, GroupChange},
     membership::{plan, usage::CopyProgress},
-    node::{
-        growth::SplitStatus,
-        reports::ServerAlarm,
-        running::Node,
-        scrubber::{Check, CheckProgress},
-    },
+    node::running::Node,
+    split::growth::SplitStatus,
+    status::reports::ServerAlarm,
+    upkeep::scrubber::{Check, CheckProgress},
 };
 
 /// Time for a node to report the progress of its check.

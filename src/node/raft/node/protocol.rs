@@ -10,28 +10,17 @@ use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use crate::{
     cluster::state::ClusterResult,
     group::{
-        batcher::LeaderError,
-        forwarder::{ForwardCommands, Outcomes},
-        leadership::GetApplied,
-        liveness::{Ping, Pong},
+        read_index::GetApplied,
         voters::{ChangeFailure, ChangeGroup},
     },
+    liveness::detector::{Ping, Pong},
     membership::{
         bootstrap::{FormCluster, FreshNode, Probe},
         discard::GetHeader,
         group::Propose,
         join::{Join, JoinReply},
     },
-    node::{
-        follower_read::{Answer, GetReadIndex, ReadLeader},
-        local_read::{LocalRead, ReadReplica},
-        remote_watch::AwaitChange,
-        replica_backup::{OpenBackup, OpenedBackup, PullBackup},
-        reports::{GetReport, NodeReport},
-        requests::ForwardWrite,
-        running::Node,
-        scrubber::{Check, CheckProgress},
-    },
+    node::running::Node,
     replication::{
         comparison::{ChecksumReply, GetChecksum},
         network::{
@@ -41,11 +30,24 @@ use crate::{
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot},
         types::{TypeConfig, Vote},
     },
+    requests::{
+        commands::ForwardWrite,
+        follower_read::{Answer, GetReadIndex, ReadLeader},
+        local_read::{LocalRead, ReadReplica},
+        remote_watch::AwaitChange,
+        replica_backup::{OpenBackup, OpenedBackup, PullBackup},
+    },
+    shard::{
+        batcher::LeaderError,
+        forwarder::{ForwardCommands, Outcomes},
+    },
+    status::reports::{GetReport, NodeReport},
     transport::{
         link::KeepAlive,
         pool::{ListPeers, Peers},
         wire::{Class, Request},
     },
+    upkeep::scrubber::{Check, CheckProgress},
 };
 
 /// Implements [`Request`] for each row `number: connection, request => reply`.

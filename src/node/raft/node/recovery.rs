@@ -3,7 +3,7 @@
 //! To start, Raft needs the header of a state, which has the applied index and the members, and it
 //! needs all later entries in the log. If the state is lost, unreadable or too old for that, the
 //! node borrows only the header from another node. The group then starts as damaged: it votes and
-//! appends, and gets its records in the background (`group/snapshots.rs`). So a long transfer does
+//! appends, and gets its records in the background (`repair/snapshots.rs`). So a long transfer does
 //! not keep the node's other groups waiting.
 
 use oncekey_storage::state::ShardStore;

@@ -19,18 +19,18 @@ use crate::{
         fault::{Fault, FaultSink, chain},
     },
     membership::{bootstrap::Bootstrap, groups::Groups},
-    node::{
-        growth::Growth,
-        reports::{NodeHealth, NodeReport, Reporter, Reports},
-        routing,
-        scrubber::Scrubber,
-        status::{self, NodeStatus},
-    },
     replication::{
         metas::EpochStatus,
         metrics::{NodeMetrics, ShardMetrics},
         watchers::Watch,
     },
+    requests::routing,
+    split::growth::Growth,
+    status::{
+        node_status::{self, NodeStatus},
+        reports::{NodeHealth, NodeReport, Reporter, Reports},
+    },
+    upkeep::scrubber::Scrubber,
 };
 
 /// A running node, which answers requests for every shard. [`Node::start`] makes one, and clones
@@ -134,7 +134,7 @@ impl Node {
     /// What this node knows about itself and its cluster.
     pub fn status(&self) -> NodeStatus {
         let Inner { groups, identity, wal, .. } = &*self.inner;
-        status::of(groups, identity, wal.stats())
+        node_status::of(groups, identity, wal.stats())
     }
 
     pub fn metrics(&self) -> &NodeMetrics {

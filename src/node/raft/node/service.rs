@@ -17,29 +17,17 @@ use crate::{
     cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
     environment::{Blocking, fault::chain},
     group::{
-        batcher::LeaderError,
-        forwarder::{ForwardCommands, Outcomes},
-        leadership::{FollowerVote, GetApplied},
-        liveness::{Fitness, Leads, Ping, Pong},
         raft_group::Group,
-        shard::Shard,
+        read_index::{FollowerVote, GetApplied},
         voters::{ChangeFailure, ChangeGroup, GroupChange},
     },
+    liveness::detector::{Fitness, Leads, Ping, Pong},
     membership::{
         bootstrap::{Bootstrap, FormCluster, Probe},
         discard::{self, GetHeader},
         group::Propose,
         groups::Groups,
         join::Join,
-    },
-    node::{
-        follower_read::{GetReadIndex, ReadLeader},
-        local_read::{self, ReadReplica},
-        remote_watch::{self, AwaitChange},
-        replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
-        reports::{GetReport, Reporter},
-        requests::ForwardWrite,
-        scrubber::{Check, Scrubber},
     },
     replication::{
         comparison::GetChecksum,
@@ -49,6 +37,19 @@ use crate::{
         },
         outgoing::{OpenSnapshot, OpenedSnapshot, PullSnapshot, SnapshotTransfers},
     },
+    requests::{
+        commands::ForwardWrite,
+        follower_read::{GetReadIndex, ReadLeader},
+        local_read::{self, ReadReplica},
+        remote_watch::{self, AwaitChange},
+        replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
+    },
+    shard::{
+        batcher::LeaderError,
+        forwarder::{ForwardCommands, Outcomes},
+        handle::Shard,
+    },
+    status::reports::{GetReport, Reporter},
     transport::{
         link::KeepAlive,
         pool::{ListPeers, PeerPool},
@@ -56,6 +57,7 @@ use crate::{
         service::{PendingReply, RawRequest, Service, UnverifiedNode, refuse},
         wire::Request as _,
     },
+    upkeep::scrubber::{Check, Scrubber},
 };
 
 /// Dispatches the requests of other nodes.

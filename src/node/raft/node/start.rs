@@ -18,7 +18,8 @@ use crate::{
         version::NodeVersions,
     },
     environment::{Clock, Listener, cluster_clock::ClusterClock, fault::FaultSink},
-    group::{monitor, pings},
+    group::monitor,
+    liveness::pings,
     membership::{
         bootstrap::Bootstrap, discard, join::Joining, moved::Search, rebalancer::Rebalancer,
         standby, upgrade,
@@ -26,21 +27,17 @@ use crate::{
     node::{
         config::NodeConfig,
         disk::OpenedDisk,
-        epoch,
         error::StartError,
-        group_builder, maintenance,
-        purge::Purger,
-        quota,
-        remote_watch::LONG_POLLS_MAX,
-        replica_backup::BackupTransfers,
-        reports::{self, Reporter, Reports},
+        group_builder,
         running::{Inner, Node},
-        scrubber::Scrubber,
         service::{PeerService, Started},
-        split,
     },
     replication::outgoing::SnapshotTransfers,
+    requests::{quota, remote_watch::LONG_POLLS_MAX, replica_backup::BackupTransfers},
+    split::rounds,
+    status::reports::{self, Reporter, Reports},
     transport::{inbound, pool::PeerPool},
+    upkeep::{epoch, maintenance, purge::Purger, scrubber::Scrubber, sweep},
 };
 
 impl Node {
@@ -257,13 +254,13 @@ fn spawn_tasks(
     tasks.spawn(quota::reclaim(Arc::clone(groups)).boxed());
     tasks.spawn(epoch::poll_epoch(Arc::clone(groups)).boxed());
     tasks.spawn(node.growth().run().boxed());
-    tasks.spawn(split::run(node.growth(), config.environment.blocking.clone()).boxed());
+    tasks.spawn(rounds::run(node.growth(), config.environment.blocking.clone()).boxed());
     let purger = Purger::new(config, Arc::clone(groups), node.wal.clone());
     let faults = node.faults.clone();
     let groups = Arc::clone(groups);
     let blocking = config.environment.blocking.clone();
     tasks.spawn(Arc::clone(&node.scrubber).run().boxed());
     tasks.spawn(maintenance::save_progress(pool(), blocking.clone()).boxed());
-    tasks.spawn(super::sweep::run(Arc::clone(&groups)).boxed());
+    tasks.spawn(sweep::run(Arc::clone(&groups)).boxed());
     tasks.spawn(maintenance::run(purger, groups, transfers, faults, blocking).boxed());
 }

@@ -9,7 +9,7 @@
 //! and is refused (ADR 10). The position in a reply is recorded before the caller gets that reply.
 //!
 //! A network may drop packets silently, and only a new connection shows when it has recovered. So a
-//! link also ends when any connection falls silent. The pings of `group::pings` test the control
+//! link also ends when any connection falls silent. The pings of `liveness::pings` test the control
 //! connection. The other two connections get a [`KeepAlive`] twice a second. They count as silent
 //! only if not a single byte arrives, because on a slow network one large frame can take many
 //! seconds.

@@ -1,0 +1,122 @@
+//! Linearizable reads on a node that does not lead the shard.
+//!
+//! A follower or learner gets only an index from the leader (Raft's ReadIndex), waits until it has
+//! applied that entry, and reads its own replica. That spares the leader's disk and the link to it.
+//! If the node has no replica, or its replica lags or is damaged, the leader answers.
+//!
+//! Both requests carry this node's vote. If this node is one of three voters, that proves the
+//! leadership, so a read takes [one round trip](crate::group::read_index#one-round-trip).
+
+use std::time::Duration;
+
+use oncekey_state_machine::query::{Query, QueryResult};
+use oncekey_types::{LogIndex, NodeId, ShardId};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::{
+    replication::types::Vote,
+    shard::{batcher::LeaderError, handle::Shard},
+};
+
+/// How long a read waits for this node's replica before it asks the leader, too.
+const HEDGE_AFTER: Duration = Duration::from_millis(100);
+
+/// The result of a query, and the index of the last entry that the replica had applied.
+pub(crate) type Answer = (QueryResult, LogIndex);
+
+/// Asks a shard's leader for a linearizable read.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadLeader {
+    pub(crate) shard: ShardId,
+    pub(crate) query: Query,
+    /// The vote that the sender had after the read began.
+    pub(crate) vote: Option<Vote>,
+}
+
+/// Asks a shard's leader for its [read index](crate::group::raft_group::Group::confirm_leadership).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GetReadIndex {
+    pub(crate) shard: ShardId,
+    /// The vote that the sender had after the read began.
+    pub(crate) vote: Option<Vote>,
+    /// The last entry that the sender knows to be committed.
+    pub(crate) committed: LogIndex,
+}
+
+/// One attempt to read from a shard that another node leads.
+pub(super) struct FollowerRead<'a> {
+    pub(super) shard: &'a Shard,
+    pub(super) query: &'a Query,
+    pub(super) leader: NodeId,
+    pub(super) timeout: Duration,
+}
+
+impl FollowerRead<'_> {
+    pub(super) async fn run(self) -> Result<Answer, LeaderError> {
+        // Two queries always go to the leader. `Meta` is polled during a split, which is when
+        // followers lag most. `Inspect` needs the current time of the shard's log, which the leader
+        // assigns.
+        let is_for_leader = matches!(self.query, Query::Meta(_) | Query::Inspect(_));
+        let result = if is_for_leader || !self.has_usable_replica() {
+            self.read_leader().await
+        } else {
+            self.read_own_replica().await
+        };
+
+        // A read should be retried until its deadline. Our caller, `routing::ask_leader`, would
+        // give up on an error such as `Overloaded`, so we turn those errors into `Unknown`, which
+        // it retries.
+        result.map_err(|error| match error {
+            LeaderError::NotLeader { .. } => error,
+            _ => LeaderError::Unknown,
+        })
+    }
+
+    fn has_usable_replica(&self) -> bool {
+        let group = &self.shard.group;
+        group.is_placed_here() && group.has_joined() && group.alarm().is_none()
+    }
+
+    async fn read_leader(&self) -> Result<Answer, LeaderError> {
+        let vote = self.shard.group.log.vote();
+        let request = ReadLeader { shard: self.shard.id(), query: self.query.clone(), vote };
+        self.shard.group.pool.call(self.leader, request, self.timeout).await?
+    }
+
+    /// Gets a read index from the leader, and reads this node's replica once it has caught up.
+    async fn read_own_replica(&self) -> Result<Answer, LeaderError> {
+        let log = &self.shard.group.log;
+        let committed = LogIndex(log.committed().map_or(0, |committed| committed.index));
+        let request = GetReadIndex { shard: self.shard.id(), vote: log.vote(), committed };
+        let index = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
+
+        // If the replica is slow or cannot answer, send the whole query to the leader as well, and
+        // take whichever result comes first.
+        let hedge = async {
+            sleep(HEDGE_AFTER).await;
+            self.read_leader().await
+        };
+        tokio::select! {
+            biased;
+            Some(answer) = self.read_when_applied(index) => Ok(answer),
+            result = hedge => result,
+        }
+    }
+
+    /// Reads from this node's replica once it has applied `index`. Returns `None` if the replica
+    /// cannot be read, or if no majority has confirmed its checksum.
+    async fn read_when_applied(&self, index: LogIndex) -> Option<Answer> {
+        let group = &self.shard.group;
+        group.applied_up_to(index).await;
+        if !group.integrity.may_serve().await {
+            return None;
+        }
+
+        // We can drop a fault here, because it has already been raised and will stop the node.
+        let (answer, applied) = self.shard.query_replica(self.query).await.ok()??;
+        // Check the index again. If the replica was found damaged while we waited, its repair may
+        // have installed a snapshot from before `index`.
+        (applied >= index).then_some((answer, applied))
+    }
+}

@@ -1,0 +1,5 @@
+//! What a node shows of itself and of its cluster.
+
+pub(crate) mod count;
+pub(crate) mod node_status;
+pub(crate) mod reports;
