@@ -189,9 +189,10 @@ pub use replication::{
 };
 pub use requests::{
     backup::{Backup, LocalReplica},
-    commands::{Committed, LinearizableRead},
+    commands::Committed,
     error::{BackupError, SubmitError},
     local_read::LocalRead,
+    queries::LinearizableRead,
 };
 pub use split::growth::{RunningSplit, SplitStatus};
 pub use status::{

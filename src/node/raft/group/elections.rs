@@ -15,10 +15,12 @@
 //! A learner never campaigns, and never counts towards a quorum.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use oncekey_types::{NodeId, ShardId};
 use openraft::{metrics::RaftMetrics, raft::VoteRequest};
 use tokio::{task::JoinSet, time::Instant};
@@ -28,7 +30,7 @@ use crate::{
     group::raft_group::Group,
     replication::{
         network::RequestVote,
-        types::{TypeConfig, Vote},
+        types::{TypeConfig, Vote, is_quorum},
     },
 };
 
@@ -146,11 +148,36 @@ async fn campaign(group: Arc<Group>, last: Vote) {
     };
 
     let voter_sets = group.raft_metrics().membership_config.membership().get_joint_config().clone();
-    if group.quorum_agrees(&voter_sets, would_vote).await && is_only_candidate() {
+    if quorum_agrees(&group, &voter_sets, would_vote).await && is_only_candidate() {
         tracing::info!(shard = %group.name(), term, "starting an election");
         // This fails only if openraft has stopped, which `upkeep::maintenance` reports.
         let _ = group.raft.trigger().elect(false).await;
     }
+}
+
+/// Asks all other voters concurrently. Returns true as soon as this node and the voters that
+/// agree form a majority in every voter set.
+async fn quorum_agrees<F: Future<Output = bool>>(
+    group: &Group,
+    voter_sets: &[BTreeSet<NodeId>],
+    ask: impl Fn(NodeId) -> F,
+) -> bool {
+    let mut agreeing = BTreeSet::from([group.me]);
+    let voters: BTreeSet<NodeId> = voter_sets.iter().flatten().copied().collect();
+    let others = voters.into_iter().filter(|voter| *voter != group.me);
+    let mut replies: FuturesUnordered<_> =
+        others.map(|voter| ask(voter).map(move |agrees| (voter, agrees))).collect();
+
+    while !is_quorum(|voter| agreeing.contains(&voter), voter_sets) {
+        match replies.next().await {
+            Some((voter, true)) => {
+                agreeing.insert(voter);
+            }
+            Some((_, false)) => {}
+            None => return false,
+        }
+    }
+    true
 }
 
 /// This node's position among the live voters, in the order of this group. With a low `priority`,

@@ -1,6 +1,7 @@
 //! One Raft group: its openraft instance, its requests from other nodes, and its voters.
 
 mod elections;
+pub(crate) mod error;
 pub(crate) mod monitor;
 pub(crate) mod raft_group;
 pub(crate) mod read_index;

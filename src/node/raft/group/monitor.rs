@@ -44,7 +44,6 @@ use crate::{
         raft_group::{Destination, Group},
     },
     liveness::detector::{Fitness, Liveness},
-    repair::{compare, snapshots},
     replication::{
         backlog::WorkStatus,
         integrity::Condition,
@@ -69,11 +68,13 @@ const YIELD_AFTER_ALARM: Duration = Duration::from_secs(30);
 /// Monitors the groups for as long as the node runs. `groups_after(n)` lists all groups except the
 /// first `n`, which is how the monitor finds new ones. `is_on_standby` says whether this node
 /// should avoid leading, for example because it is paused; it then lets others campaign first.
+/// `spawn_tasks` starts the background tasks of each new group, which end with the monitor.
 pub(crate) async fn run(
     groups_after: impl Fn(usize) -> Vec<Arc<Group>>,
     liveness: Arc<Liveness>,
     ticks: Ticks,
     is_on_standby: impl Fn() -> bool,
+    spawn_tasks: impl Fn(&Arc<Group>, &mut JoinSet<()>),
 ) {
     let mut groups = Vec::new();
     let mut monitors = Vec::new();
@@ -88,8 +89,7 @@ pub(crate) async fn run(
 
         for group in groups_after(groups.len()) {
             monitors.push(Monitor::new(Arc::clone(&group)));
-            tasks.spawn(compare::run(Arc::clone(&group)));
-            tasks.spawn(snapshots::run(Arc::clone(&group)));
+            spawn_tasks(&group, &mut tasks);
             groups.push(group);
         }
 

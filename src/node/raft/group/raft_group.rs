@@ -51,7 +51,7 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 const COMPARISON_MAX: Duration = Duration::from_secs(20);
 
 /// An openraft instance with its log and its state, and what this node knows about the group's
-/// leader. `rpc.rs`, `read_index.rs`, `voters.rs` and `scrub.rs` add further methods.
+/// leader. `rpc.rs`, `read_index.rs` and `voters.rs` add further methods.
 pub(crate) struct Group {
     /// The shard, or the membership group.
     pub(crate) id: ShardId,

@@ -1,4 +1,4 @@
-//! Confirms leadership before a read, and checks other nodes before leadership is transferred.
+//! Confirms leadership before a read.
 //!
 //! A read needs proof that a quorum followed this leader after the read began, so that no other
 //! leader had been elected. We use no lease, because a paused process or a clock jump can break it.
@@ -27,40 +27,24 @@
 //! comes from openraft's own state, which stops leading at a restart. The log store would then
 //! still show this node as the leader, with an old commit index.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use oncekey_types::{LogIndex, NodeId, ShardId};
+use oncekey_types::{LogIndex, NodeId};
 use openraft::{
     RaftState, ReadPolicy,
     errors::{LinearizableReadError, RaftError},
-    raft::{AppendEntriesRequest, linearizable_read::LinearizerOption},
+    raft::linearizable_read::LinearizerOption,
 };
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
     environment::poll::poll_once,
-    group::raft_group::Group,
-    replication::{
-        network::{Append, AppendResponse, Heartbeat},
-        types::{LogId, TypeConfig, Vote, is_quorum},
-    },
-    shard::batcher::LeaderError,
+    group::{error::LeaderError, raft_group::Group},
+    replication::types::{TypeConfig, Vote, is_quorum},
 };
 
 /// Extra time that a voter has to reply, on top of its liveness timeout.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Maximum number of entries that a node may be behind when leadership is transferred to it. The
-/// node receives the missing entries before it campaigns.
-pub(super) const LAG_MAX: u64 = 100;
-
-/// Asks a node for the index of the last entry that it has applied.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct GetApplied {
-    pub(crate) group: ShardId,
-}
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The vote that a follower had after a read began.
 #[derive(Clone, Copy)]
@@ -125,82 +109,6 @@ impl Group {
     async fn check_integrity(&self) -> Result<(), LeaderError> {
         let may_serve = self.integrity.may_serve().await;
         may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
-    }
-
-    /// Whether `node` could lead in place of this node: it follows, and has applied nearly the
-    /// whole log. A new leader serves nobody until it has applied all of it.
-    pub(crate) async fn can_take_over(&self, node: NodeId) -> bool {
-        // This node may just have been deposed, and then holds its successor's vote. It must not
-        // send that in a heartbeat: openraft panics if a leader receives its own vote.
-        let metrics = self.raft_metrics();
-        if !metrics.vote.is_committed() || metrics.vote.leader_id.node_id != self.me {
-            return false;
-        }
-
-        let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
-        let last = metrics.last_log_index.unwrap_or(0);
-        let is_near = |index: Option<u64>| last.saturating_sub(index.unwrap_or(0)) <= LAG_MAX;
-        if !is_near(matched.map(|id| id.index)) {
-            return false;
-        }
-
-        let is_followed = self.is_followed_by(node, metrics.vote, metrics.local_committed);
-        let (is_followed, applied) = tokio::join!(is_followed, self.applied_by(node));
-        is_followed && is_near(applied)
-    }
-
-    /// The last entry that `node` has applied, or `None` if it does not reply.
-    pub(crate) async fn applied_by(&self, node: NodeId) -> Option<u64> {
-        let request = GetApplied { group: self.id };
-        self.pool.call(node, request, self.transfer_timeout()).await.ok().flatten()
-    }
-
-    /// Asks all other voters concurrently. Returns true as soon as this node and the voters that
-    /// agree form a majority in every voter set.
-    pub(super) async fn quorum_agrees<F: Future<Output = bool>>(
-        &self,
-        voter_sets: &[BTreeSet<NodeId>],
-        ask: impl Fn(NodeId) -> F,
-    ) -> bool {
-        let mut agreeing = BTreeSet::from([self.me]);
-        let voters: BTreeSet<NodeId> = voter_sets.iter().flatten().copied().collect();
-        let others = voters.into_iter().filter(|voter| *voter != self.me);
-        let mut replies: FuturesUnordered<_> =
-            others.map(|voter| ask(voter).map(move |agrees| (voter, agrees))).collect();
-
-        while !is_quorum(|voter| agreeing.contains(&voter), voter_sets) {
-            match replies.next().await {
-                Some((voter, true)) => {
-                    agreeing.insert(voter);
-                }
-                Some((_, false)) => {}
-                None => return false,
-            }
-        }
-        true
-    }
-
-    /// Asks `voter` with a heartbeat whether it follows the leader of `vote`.
-    ///
-    /// A voter that has received the entry `committed` replies only when the entry is on its disk,
-    /// so a voter whose disk hangs fails the check. A `Conflict` reply passes: the voter accepts
-    /// this leader, and the entry just has not reached it yet.
-    async fn is_followed_by(&self, voter: NodeId, vote: Vote, committed: Option<LogId>) -> bool {
-        let rpc = AppendEntriesRequest {
-            vote,
-            prev_log_id: committed,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let heartbeat = Heartbeat(Append { group: self.id, rpc });
-        let reply =
-            self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
-        matches!(
-            reply,
-            Ok(AppendResponse::Success
-                | AppendResponse::Backlogged
-                | AppendResponse::Conflict { .. })
-        )
     }
 }
 

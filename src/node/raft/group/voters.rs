@@ -17,7 +17,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use oncekey_types::{NodeId, ShardId};
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, raft::AppendEntriesRequest};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,8 +27,11 @@ use crate::{
         state::{ClusterRefusal, ClusterState},
     },
     environment::fault::chain,
-    group::{raft_group::Group, read_index::LAG_MAX},
-    replication::types::LogId,
+    group::{raft_group::Group, read_index::CONFIRM_TIMEOUT},
+    replication::{
+        network::{Append, AppendResponse, Heartbeat},
+        types::{LogId, Vote},
+    },
     transport::pool::ListPeers,
 };
 
@@ -40,6 +43,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout for each of the two steps of a transfer, in addition to some round trips: the target
 /// catches up, and then wins its election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of entries that a node may be behind when leadership is transferred to it. The
+/// node receives the missing entries before it campaigns.
+const LAG_MAX: u64 = 100;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupChange {
@@ -55,6 +61,12 @@ pub(crate) enum GroupChange {
 pub(crate) struct ChangeGroup {
     pub(crate) group: ShardId,
     pub(crate) change: GroupChange,
+}
+
+/// Asks a node for the index of the last entry that it has applied.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GetApplied {
+    pub(crate) group: ShardId,
 }
 
 /// Why one attempt at a [`GroupChange`] has failed.
@@ -356,6 +368,57 @@ impl Group {
             }
             Err(_) => Err(failure("did not become the leader in time")),
         }
+    }
+
+    /// Whether `node` could lead in place of this node: it follows, and has applied nearly the
+    /// whole log. A new leader serves nobody until it has applied all of it.
+    async fn can_take_over(&self, node: NodeId) -> bool {
+        // This node may just have been deposed, and then holds its successor's vote. It must not
+        // send that in a heartbeat: openraft panics if a leader receives its own vote.
+        let metrics = self.raft_metrics();
+        if !metrics.vote.is_committed() || metrics.vote.leader_id.node_id != self.me {
+            return false;
+        }
+
+        let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
+        let last = metrics.last_log_index.unwrap_or(0);
+        let is_near = |index: Option<u64>| last.saturating_sub(index.unwrap_or(0)) <= LAG_MAX;
+        if !is_near(matched.map(|id| id.index)) {
+            return false;
+        }
+
+        let is_followed = self.is_followed_by(node, metrics.vote, metrics.local_committed);
+        let (is_followed, applied) = tokio::join!(is_followed, self.applied_by(node));
+        is_followed && is_near(applied)
+    }
+
+    /// The last entry that `node` has applied, or `None` if it does not reply.
+    pub(crate) async fn applied_by(&self, node: NodeId) -> Option<u64> {
+        let request = GetApplied { group: self.id };
+        self.pool.call(node, request, self.transfer_timeout()).await.ok().flatten()
+    }
+
+    /// Asks `voter` with a heartbeat whether it follows the leader of `vote`.
+    ///
+    /// A voter that has received the entry `committed` replies only when the entry is on its disk,
+    /// so a voter whose disk hangs fails the check. A `Conflict` reply passes: the voter accepts
+    /// this leader, and the entry just has not reached it yet.
+    async fn is_followed_by(&self, voter: NodeId, vote: Vote, committed: Option<LogId>) -> bool {
+        let rpc = AppendEntriesRequest {
+            vote,
+            prev_log_id: committed,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let heartbeat = Heartbeat(Append { group: self.id, rpc });
+        let reply =
+            self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
+        matches!(
+            reply,
+            Ok(AppendResponse::Success
+                | AppendResponse::Backlogged
+                | AppendResponse::Conflict { .. })
+        )
     }
 
     /// [`TRANSFER_TIMEOUT`], plus six network round trips.

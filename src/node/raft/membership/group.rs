@@ -26,12 +26,11 @@ use crate::{
         state::{ClusterCommand, ClusterResult, ClusterState},
     },
     environment::throttle::Throttle,
-    group::{raft_group::Group, voters::ChangeError},
+    group::{error::LeaderError, raft_group::Group, voters::ChangeError},
     replication::{
         codec,
         types::{EntryResult, Proposal},
     },
-    shard::batcher::LeaderError,
 };
 
 /// Pause before the leader is asked again.

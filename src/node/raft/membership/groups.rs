@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
-    environment::{DiskGauge, cluster_clock::ClusterClock},
+    environment::{Blocking, DiskGauge, cluster_clock::ClusterClock, trace::SpanSink},
     failover::alarm::GroupAlarm,
     group::raft_group::Group,
     liveness::detector::{Fitness, Leads, Liveness, ReadPoint},
@@ -35,6 +35,8 @@ pub(crate) struct Groups {
     pub(crate) metrics: Arc<NodeMetrics>,
     pub(crate) metas: Arc<ShardMetas>,
     pub(crate) watchers: Watchers,
+    pub(crate) blocking: Blocking,
+    pub(crate) spans: Option<Arc<dyn SpanSink>>,
     pub(crate) started: Instant,
 }
 

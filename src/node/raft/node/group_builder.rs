@@ -108,6 +108,8 @@ pub(crate) async fn start(
         metrics: Arc::clone(&builder.metrics),
         metas: Arc::clone(&builder.metas),
         watchers: builder.watchers.clone(),
+        blocking: config.environment.blocking.clone(),
+        spans: config.environment.spans.clone(),
         started: Instant::now(),
     };
     builder.add_shards(&groups).await?;

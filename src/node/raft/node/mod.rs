@@ -1,5 +1,6 @@
 //! A node: its start, its public methods, and its answers to other nodes.
 
+mod api;
 pub(crate) mod config;
 pub(crate) mod disk;
 pub(crate) mod error;

@@ -10,8 +10,8 @@ use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use crate::{
     cluster::state::ClusterResult,
     group::{
-        read_index::GetApplied,
-        voters::{ChangeFailure, ChangeGroup},
+        error::LeaderError,
+        voters::{ChangeFailure, ChangeGroup, GetApplied},
     },
     liveness::detector::{Ping, Pong},
     membership::{
@@ -37,10 +37,7 @@ use crate::{
         remote_watch::AwaitChange,
         replica_backup::{OpenBackup, OpenedBackup, PullBackup},
     },
-    shard::{
-        batcher::LeaderError,
-        forwarder::{ForwardCommands, Outcomes},
-    },
+    shard::forwarder::{ForwardCommands, Outcomes},
     status::reports::{GetReport, NodeReport},
     transport::{
         link::KeepAlive,

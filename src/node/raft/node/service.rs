@@ -17,9 +17,10 @@ use crate::{
     cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
     environment::{Blocking, fault::chain},
     group::{
+        error::LeaderError,
         raft_group::Group,
-        read_index::{FollowerVote, GetApplied},
-        voters::{ChangeFailure, ChangeGroup, GroupChange},
+        read_index::FollowerVote,
+        voters::{ChangeFailure, ChangeGroup, GetApplied, GroupChange},
     },
     liveness::detector::{Fitness, Leads, Ping, Pong},
     membership::{
@@ -45,7 +46,6 @@ use crate::{
         replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
     },
     shard::{
-        batcher::LeaderError,
         forwarder::{ForwardCommands, Outcomes},
         handle::Shard,
     },

@@ -32,6 +32,7 @@ use crate::{
         running::{Inner, Node},
         service::{PeerService, Started},
     },
+    repair,
     replication::outgoing::SnapshotTransfers,
     requests::{quota, remote_watch::LONG_POLLS_MAX, replica_backup::BackupTransfers},
     split::rounds,
@@ -106,7 +107,7 @@ impl Node {
             join: config.join.clone(),
             supported_version: config.supported_version,
         });
-        let reporter = Arc::new(Reporter::new(&config, own_clock, &groups));
+        let reporter = Arc::new(Reporter::new(config.shared_settings.clone(), own_clock, &groups));
         let scrubber = Arc::new(Scrubber::new(Arc::clone(&groups)));
         let backups = BackupTransfers::default();
         tasks.spawn(backups.clone().drop_idle().boxed());
@@ -229,7 +230,9 @@ fn spawn_tasks(
     let groups_after = move |count| known.all().skip(count).cloned().collect();
     let known = Arc::clone(groups);
     let is_on_standby = move || known.is_on_standby(known.me);
-    tasks.spawn(monitor::run(groups_after, liveness(), groups.pool.ticks, is_on_standby).boxed());
+    let ticks = groups.pool.ticks;
+    let monitor = monitor::run(groups_after, liveness(), ticks, is_on_standby, repair::spawn_tasks);
+    tasks.spawn(monitor.boxed());
 
     // Take part in the membership, and move replicas.
     let announcement = Announcement {
@@ -255,7 +258,9 @@ fn spawn_tasks(
     tasks.spawn(epoch::poll_epoch(Arc::clone(groups)).boxed());
     tasks.spawn(node.growth().run().boxed());
     tasks.spawn(rounds::run(node.growth(), config.environment.blocking.clone()).boxed());
-    let purger = Purger::new(config, Arc::clone(groups), node.wal.clone());
+    let retry_window = Duration::from_millis(config.policy.retry_window_ms);
+    let purger =
+        Purger::new(Arc::clone(groups), node.wal.clone(), config.log_entries_max, retry_window);
     let faults = node.faults.clone();
     let groups = Arc::clone(groups);
     let blocking = config.environment.blocking.clone();

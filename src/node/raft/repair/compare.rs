@@ -8,7 +8,7 @@ use tokio::{task::JoinSet, time::sleep_until};
 
 use crate::{
     group::raft_group::Group,
-    repair::scrub::ScrubPace,
+    repair::scrub::{self, ScrubPace},
     replication::{
         applier::Applier,
         comparison::{Origin, Verdict},
@@ -42,7 +42,7 @@ pub(crate) async fn run(group: Arc<Group>) {
 async fn keep_comparing(group: &Arc<Group>) {
     let integrity = &group.integrity;
     let mut confirmed = None;
-    let mut scrub = JoinSet::new();
+    let mut scrubbing = JoinSet::new();
     loop {
         let own = integrity.next_to_compare(confirmed.take()).await;
         if group.compare(own).await.verdict() == Verdict::Confirmed {
@@ -51,13 +51,13 @@ async fn keep_comparing(group: &Arc<Group>) {
             // snapshot's source, whose errors it shares. Such a replica keeps comparing even while
             // it is idle.
             confirmed = (integrity.origin() == Origin::Independent).then_some(own);
-            scrub.shutdown().await;
-        } else if integrity.has_dissenters() && scrub.is_empty() {
+            scrubbing.shutdown().await;
+        } else if integrity.has_dissenters() && scrubbing.is_empty() {
             // A voter has a different checksum, and no majority says who is right. A scrub, which
             // reads all our records, can break the tie: if they do not match our own checksum, this
             // replica is the damaged one.
             let group = Arc::clone(group);
-            scrub.spawn(async move { group.scrub(ScrubPace::Urgent, |_| {}).await });
+            scrubbing.spawn(async move { scrub::run(&group, ScrubPace::Urgent, |_| {}).await });
         }
 
         let is_urgent = !integrity.is_confirmed() && group.has_voter(group.me);

@@ -64,73 +64,71 @@ pub enum ScrubResult {
     Inconclusive(String),
 }
 
-impl Group {
-    /// Scrubs this replica, and calls `progress` with the bytes that each step has read.
-    pub(crate) async fn scrub(&self, pace: ScrubPace, progress: impl Fn(u64)) -> ScrubResult {
-        let result = tokio::select! {
-            biased;
-            reason = self.integrity.damaged() => return ScrubResult::Damaged(reason),
-            result = self.read_everything(pace, progress) => result,
-        };
-        self.integrity.observe(result).unwrap_or_else(|error| match self.integrity.condition() {
-            Condition::Damaged(reason) => ScrubResult::Damaged(reason),
-            _ => ScrubResult::Inconclusive(chain(&*error)),
-        })
+/// Scrubs the replica of `group`, and calls `progress` with the bytes that each step has read.
+pub(crate) async fn run(group: &Group, pace: ScrubPace, progress: impl Fn(u64)) -> ScrubResult {
+    let result = tokio::select! {
+        biased;
+        reason = group.integrity.damaged() => return ScrubResult::Damaged(reason),
+        result = read_everything(group, pace, progress) => result,
+    };
+    group.integrity.observe(result).unwrap_or_else(|error| match group.integrity.condition() {
+        Condition::Damaged(reason) => ScrubResult::Damaged(reason),
+        _ => ScrubResult::Inconclusive(chain(&*error)),
+    })
+}
+
+/// Checks the checksum, the files and the records of one view of the state. Damage in files or
+/// records is returned as an error.
+async fn read_everything(
+    group: &Group,
+    pace: ScrubPace,
+    progress: impl Fn(u64),
+) -> Result<ScrubResult, BoxError> {
+    let store = group.store.clone();
+    let open = move || -> Result<_, BoxError> {
+        let view = store.view()?;
+        Ok((view_header(&view)?, view.file_checks(), Arc::new(view)))
+    };
+    let (header, file_checks, view) = group.blocking.run(open).await??;
+    let Some(own) = header.checksum_at() else {
+        return Ok(ScrubResult::Inconclusive("the replica has no state".to_owned()));
+    };
+
+    // Compare first. After a long scan, the voters would no longer remember their checksums for
+    // this entry.
+    let comparison = group.compare(own).await;
+
+    for check in file_checks {
+        let bytes = paced(group, pace, check).await??;
+        progress(bytes);
     }
 
-    /// Checks the checksum, the files and the records of one view of the state. Damage in files or
-    /// records is returned as an error.
-    async fn read_everything(
-        &self,
-        pace: ScrubPace,
-        progress: impl Fn(u64),
-    ) -> Result<ScrubResult, BoxError> {
-        let store = self.store.clone();
-        let open = move || -> Result<_, BoxError> {
-            let view = store.view()?;
-            Ok((view_header(&view)?, view.file_checks(), Arc::new(view)))
-        };
-        let (header, file_checks, view) = self.blocking.run(open).await??;
-        let Some(own) = header.checksum_at() else {
-            return Ok(ScrubResult::Inconclusive("the replica has no state".to_owned()));
-        };
+    let mut remaining = Some(VerifiedScan::new(own.checksum));
+    while let Some(scan) = remaining.take() {
+        let view = Arc::clone(&view);
+        let (bytes, rest) = paced(group, pace, move || read_some(scan, &view)).await??;
+        progress(bytes);
+        remaining = rest;
+    }
 
-        // Compare first. After a long scan, the voters would no longer remember their checksums for
-        // this entry.
-        let comparison = self.compare(own).await;
-
-        for check in file_checks {
-            let bytes = self.paced(pace, check).await??;
-            progress(bytes);
+    Ok(match comparison.verdict() {
+        Verdict::Confirmed => ScrubResult::Intact,
+        Verdict::Outvoted | Verdict::Disputed | Verdict::Undecided => {
+            ScrubResult::Inconclusive(format!("no majority confirms it: {comparison}"))
         }
+    })
+}
 
-        let mut remaining = Some(VerifiedScan::new(own.checksum));
-        while let Some(scan) = remaining.take() {
-            let view = Arc::clone(&view);
-            let (bytes, rest) = self.paced(pace, move || read_some(scan, &view)).await??;
-            progress(bytes);
-            remaining = rest;
-        }
-
-        Ok(match comparison.verdict() {
-            Verdict::Confirmed => ScrubResult::Intact,
-            Verdict::Outvoted | Verdict::Disputed | Verdict::Undecided => {
-                ScrubResult::Inconclusive(format!("no majority confirms it: {comparison}"))
-            }
-        })
-    }
-
-    /// Runs a `step` on a blocking thread, and pauses afterwards.
-    async fn paced<T: Send + 'static>(
-        &self,
-        pace: ScrubPace,
-        step: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, BoxError> {
-        let began = Instant::now();
-        let result = self.blocking.run(step).await?;
-        sleep(pace.pause_after(began.elapsed())).await;
-        Ok(result)
-    }
+/// Runs a `step` on a blocking thread, and pauses afterwards.
+async fn paced<T: Send + 'static>(
+    group: &Group,
+    pace: ScrubPace,
+    step: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, BoxError> {
+    let began = Instant::now();
+    let result = group.blocking.run(step).await?;
+    sleep(pace.pause_after(began.elapsed())).await;
+    Ok(result)
 }
 
 /// Reads about [`STEP_BYTES`]. Returns how many bytes it has read, and the scan unless that has

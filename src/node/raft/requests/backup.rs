@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::{
     environment::fault::chain,
-    node::running::Node,
+    membership::groups::Groups,
     requests::{
         error::BackupError,
         replica_backup::{CATCH_UP_TIMEOUT, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
@@ -35,7 +35,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The users in a range of hashes as a stream of chunks; see
 /// [`snapshot`](oncekey_state_machine::snapshot).
 pub struct Backup {
-    node: Node,
+    groups: Arc<Groups>,
     start: u64,
     source: Source,
 }
@@ -78,105 +78,92 @@ impl Backup {
     /// If the replica cannot be read, the node that has it does not answer, or this node shuts
     /// down. The backup of this range must then begin again.
     pub async fn next_chunk(self) -> Result<Option<(Bytes, Self)>, BackupError> {
-        let Self { node, start, source } = self;
+        let Self { groups, start, source } = self;
         let next = match source {
             Source::Local(replica) => {
-                let next = replica.next_chunk(&node.inner.environment.blocking).await?;
+                let next = replica.next_chunk(&groups.blocking).await?;
                 next.map(|(chunk, rest)| (chunk, Source::Local(rest)))
             }
             Source::Remote { peer, transfer } => {
-                let pull = node.inner.groups.pool.call(peer, PullBackup { transfer }, PEER_TIMEOUT);
+                let pull = groups.pool.call(peer, PullBackup { transfer }, PEER_TIMEOUT);
                 let chunk = pull.await.map_err(|error| BackupError::Peer(peer, chain(&error)))?;
                 chunk.map(|chunk| (chunk, source))
             }
         };
-        Ok(next.map(|(chunk, source)| (chunk, Self { node, start, source })))
+        Ok(next.map(|(chunk, source)| (chunk, Self { groups, start, source })))
     }
 }
 
-impl Node {
-    /// Begins a backup of the users from the start of their shard's range up to and including the
-    /// hash `last`.
-    ///
-    /// The shard owns these users at some moment during this call. A split may begin to move them
-    /// away before the replica's view is opened. The view then has their records as of that moment,
-    /// so it still has every write from before the call.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::Unanswered`] if the shard has no quorum. Otherwise the error of the last
-    /// replica that was tried.
-    pub async fn backup(&self, last: UserHash, deadline: Instant) -> Result<Backup, BackupError> {
-        let groups = &self.inner.groups;
-        let blocking = &self.inner.environment.blocking;
+/// Begins a backup of the users from the start of their shard's range up to the hash `last`, on
+/// the nearest replica that has every earlier write.
+pub(crate) async fn begin(
+    groups: &Arc<Groups>,
+    last: UserHash,
+    deadline: Instant,
+) -> Result<Backup, BackupError> {
+    let blocking = &groups.blocking;
 
-        // A linearizable read gives the index that a replica must have applied to be new enough.
-        let (shard, meta, index) = routing::read_owner(groups, last, deadline).await?;
-        let wanted = HashRange { end: u64::from(last.0) + 1, ..meta.ownership.owned };
-        let request = OpenBackup { shard, index, wanted };
+    // A linearizable read gives the index that a replica must have applied to be new enough.
+    let (shard, meta, index) = routing::read_owner(groups, last, deadline).await?;
+    let wanted = HashRange { end: u64::from(last.0) + 1, ..meta.ownership.owned };
+    let request = OpenBackup { shard, index, wanted };
 
-        // Try this node's replica first. If the problem is with that replica alone, try the other
-        // replicas, the nearest first.
-        let mut failure = match ReplicaBackup::catch_up_and_open(groups, blocking, request).await {
-            Ok(replica) => return Ok(self.backup_of(replica)),
-            Err(
-                error @ (BackupError::NoReplica
-                | BackupError::Behind
-                | BackupError::Unreadable(_)
-                | BackupError::Unconfirmed(_)),
-            ) => error,
-            Err(error) => return Err(error),
-        };
+    // Try this node's replica first. If the problem is with that replica alone, try the other
+    // replicas, the nearest first.
+    let mut failure = match ReplicaBackup::catch_up_and_open(groups, blocking, request).await {
+        Ok(replica) => return Ok(backup_of(groups, replica)),
+        Err(
+            error @ (BackupError::NoReplica
+            | BackupError::Behind
+            | BackupError::Unreadable(_)
+            | BackupError::Unconfirmed(_)),
+        ) => error,
+        Err(error) => return Err(error),
+    };
 
-        for peer in groups.nearest_replicas(shard) {
-            match groups.pool.call(peer, request, CATCH_UP_TIMEOUT + PEER_TIMEOUT).await {
-                Ok(OpenedBackup { transfer, start }) => {
-                    let source = Source::Remote { peer, transfer };
-                    return Ok(Backup { node: self.clone(), start, source });
-                }
-                Err(error) => failure = BackupError::Peer(peer, chain(&error)),
+    for peer in groups.nearest_replicas(shard) {
+        match groups.pool.call(peer, request, CATCH_UP_TIMEOUT + PEER_TIMEOUT).await {
+            Ok(OpenedBackup { transfer, start }) => {
+                let source = Source::Remote { peer, transfer };
+                return Ok(Backup { groups: Arc::clone(groups), start, source });
             }
+            Err(error) => failure = BackupError::Peer(peer, chain(&error)),
         }
-        Err(failure)
     }
+    Err(failure)
+}
 
-    /// The replicas from which [`backup_replica`](Self::backup_replica) can read.
-    pub fn local_replicas(&self) -> impl Iterator<Item = LocalReplica> {
-        let groups = &self.inner.groups;
-        groups.shards.iter().filter_map(|shard| {
-            let hashes = groups.metas.ownership(shard.id())?.kept();
-            // A damaged replica reports index 0, so that it is chosen last. Its backup can still
-            // succeed if the damage is in other records.
-            let is_damaged = shard.group.integrity.is_damaged();
-            let applied = LogIndex(if is_damaged { 0 } else { shard.group.applied()?.index });
-            Some(LocalReplica { shard: shard.id(), applied, hashes })
-        })
-    }
+/// The replicas from which [`begin_without_quorum`] can read.
+pub(crate) fn local_replicas(groups: &Groups) -> impl Iterator<Item = LocalReplica> {
+    groups.shards.iter().filter_map(|shard| {
+        let hashes = groups.metas.ownership(shard.id())?.kept();
+        // A damaged replica reports index 0, so that it is chosen last. Its backup can still
+        // succeed if the damage is in other records.
+        let is_damaged = shard.group.integrity.is_damaged();
+        let applied = LogIndex(if is_damaged { 0 } else { shard.group.applied()?.index });
+        Some(LocalReplica { shard: shard.id(), applied, hashes })
+    })
+}
 
-    /// Begins a backup without a quorum, which may lack the newest commands. It reads this node's
-    /// newest replica that has the last hash of `wanted`, and covers as much of `wanted` as that
-    /// replica has.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::NoReplica`] if this node has no such replica. It also fails if the replica is
-    /// unreadable, is being restored, or has just lost these users in a split.
-    pub async fn backup_replica(&self, wanted: HashRange) -> Result<Backup, BackupError> {
-        let has_end = |replica: &LocalReplica| {
-            replica.hashes.start < wanted.end && wanted.end <= replica.hashes.end
-        };
-        let newest = self.local_replicas().filter(has_end).max_by_key(|replica| replica.recency());
-        let shard = newest.and_then(|newest| self.inner.groups.shards.get(newest.shard));
-        let shard = Arc::clone(shard.ok_or(BackupError::NoReplica)?);
-        let replica = ReplicaBackup::open(shard, &self.inner.environment.blocking, wanted).await?;
-        Ok(self.backup_of(replica))
-    }
+/// Begins a backup from this node's newest replica that has the last hash of `wanted`.
+pub(crate) async fn begin_without_quorum(
+    groups: &Arc<Groups>,
+    wanted: HashRange,
+) -> Result<Backup, BackupError> {
+    let has_end = |replica: &LocalReplica| {
+        replica.hashes.start < wanted.end && wanted.end <= replica.hashes.end
+    };
+    let newest = local_replicas(groups).filter(has_end).max_by_key(|replica| replica.recency());
+    let shard = newest.and_then(|newest| groups.shards.get(newest.shard));
+    let shard = Arc::clone(shard.ok_or(BackupError::NoReplica)?);
+    let replica = ReplicaBackup::open(shard, &groups.blocking, wanted).await?;
+    Ok(backup_of(groups, replica))
+}
 
-    fn backup_of(&self, replica: ReplicaBackup) -> Backup {
-        Backup {
-            node: self.clone(),
-            start: replica.start,
-            source: Source::Local(Box::new(replica)),
-        }
+fn backup_of(groups: &Arc<Groups>, replica: ReplicaBackup) -> Backup {
+    Backup {
+        groups: Arc::clone(groups),
+        start: replica.start,
+        source: Source::Local(Box::new(replica)),
     }
 }

@@ -1,7 +1,7 @@
-//! The entry points for the commands and queries of clients. Any node can take any request.
+//! Has the commands of clients committed, on whichever node they arrive.
 //!
 //! A command passes through two retry loops, which both end at the request's deadline. The outer
-//! loop ([`Node::submit_to_owner`]) follows the user to another shard during a split. The inner
+//! loop ([`submit_to_owner`]) follows the user to another shard during a split. The inner
 //! loop ([`ask_leader`]) follows that shard's leadership to another node.
 //!
 //! So every command may arrive twice. That is safe, because commands are idempotent. But a
@@ -16,24 +16,24 @@ use std::time::Duration;
 use oncekey_state_machine::{
     ClusterVersion,
     codec::entry,
-    command::{Command, Fetch},
-    outcome::{Outcome, Refusal, ShardMeta},
-    query::{Query, QueryResult},
+    command::Command,
+    outcome::{Outcome, Refusal},
 };
 use oncekey_storage::failpoint;
-use oncekey_types::{LogIndex, NodeId, ShardId, UserHash, UserId};
+use oncekey_types::{LogIndex, NodeId, ShardId, UserHash};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
     environment::trace::{self, Attribute, Span, SpanKind, TraceContext},
-    node::running::Node,
+    group::error::LeaderError,
+    membership::groups::Groups,
     requests::{
         error::SubmitError,
         quota,
-        routing::{self, LeaderReply, ask_leader, shards_for},
+        routing::{self, LeaderReply, ask_leader},
     },
-    shard::{batcher::LeaderError, handle::Shard},
+    shard::handle::Shard,
 };
 
 /// The outcome of a command whose entry is durable on a quorum and applied on the leader.
@@ -43,16 +43,6 @@ pub struct Committed {
     pub shard: ShardId,
     pub index: LogIndex,
     /// The leader that committed it.
-    pub leader: NodeId,
-}
-
-/// A linearizable read.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LinearizableRead {
-    pub answer: QueryResult,
-    pub shard: ShardId,
-    /// The index of the last entry that the replica had applied when it answered.
-    pub index: LogIndex,
     pub leader: NodeId,
 }
 
@@ -70,228 +60,132 @@ pub(crate) struct ForwardWrite {
     pub(crate) timeout: Duration,
 }
 
-impl Node {
-    /// Takes the bundles of a user. Repeating the fetch with the same idempotency key gets the same
-    /// one-time prekeys.
-    ///
-    /// # Errors
-    ///
-    /// See [`SubmitError`]. Bundles may have been handed out, unless the error says otherwise.
-    pub async fn fetch(&self, fetch: Fetch, deadline: Instant) -> Result<Committed, SubmitError> {
-        let hash = UserHash::of(&fetch.user);
-        self.submit_to_owner(hash, Box::new(Command::Fetch(fetch)), deadline).await
-    }
+/// Submits `command` to the shard that owns `hash`, and follows the user to another shard if a
+/// split moves the user meanwhile.
+///
+/// The command and the futures of rare paths are boxed, to keep the future of each request
+/// small.
+pub(crate) async fn submit_to_owner(
+    groups: &Groups,
+    hash: UserHash,
+    command: Box<Command>,
+    deadline: Instant,
+) -> Result<Committed, SubmitError> {
+    let mut shard = routing::likely_owner(groups, hash);
 
-    /// Applies `command` to the shard of `user`, once. The caller must have authenticated and
-    /// validated it, because the leader proposes it as it is.
-    ///
-    /// # Errors
-    ///
-    /// See [`SubmitError`]. The command may have been applied, unless the error says otherwise.
-    pub async fn write(
-        &self,
-        user: &UserId,
-        command: Command,
-        deadline: Instant,
-    ) -> Result<Committed, SubmitError> {
-        self.submit_to_owner(UserHash::of(user), Box::new(command), deadline).await
-    }
-
-    /// Returns the shard that owns `hash`, with its metadata. The read is linearizable, but a split
-    /// may move the hash right afterwards.
-    ///
-    /// # Errors
-    ///
-    /// As for [`query`](Self::query).
-    pub async fn owner(
-        &self,
-        hash: UserHash,
-        deadline: Instant,
-    ) -> Result<(ShardId, ShardMeta), SubmitError> {
-        let (shard, meta, _) = routing::read_owner(&self.inner.groups, hash, deadline).await?;
-        Ok((shard, meta))
-    }
-
-    /// Whether this node leads the first shard, which has the transparency log.
-    pub fn leads_tlog(&self) -> bool {
-        self.inner.groups.get(ShardId::FIRST).is_some_and(|group| group.leads())
-    }
-
-    /// Applies a step of a restore or of the transparency log to `shard`.
-    ///
-    /// # Errors
-    ///
-    /// See [`SubmitError`]. The step may have been taken, unless the error says otherwise.
-    pub async fn write_to_shard(
-        &self,
-        shard: ShardId,
-        step: Command,
-        deadline: Instant,
-    ) -> Result<Outcome, SubmitError> {
-        let shard = self.inner.groups.shards.get(shard).ok_or(SubmitError::NoQuorum(shard))?;
-        let (outcome, _) = self.submit(shard, &step, deadline).await?.value;
-        Ok(outcome)
-    }
-
-    /// Reads linearizably from the shard of the query's user.
-    ///
-    /// # Errors
-    ///
-    /// [`SubmitError::NoQuorum`] if no leader of that shard answers in time, and
-    /// [`SubmitError::Fault`] if this node has failed.
-    pub async fn query(
-        &self,
-        query: &Query,
-        deadline: Instant,
-    ) -> Result<LinearizableRead, SubmitError> {
-        let groups = &self.inner.groups;
-        let (mut shard, _) = shards_for(groups, query).map_err(SubmitError::NoQuorum)?;
-
-        loop {
-            let LeaderReply { value: (answer, index), leader, .. } =
-                routing::read(groups, shard, query, deadline).await?;
-
-            // If a split has put the user into another shard, find that shard and ask again.
-            if let QueryResult::NotOwner(owned) = answer
-                && let Some(user) = query.user()
-            {
-                let hash = UserHash::of(user);
-                shard = Box::pin(routing::find_owner(groups, hash, shard, owned, deadline)).await?;
-                continue;
-            }
-
-            return Ok(LinearizableRead { answer, shard: shard.id(), index, leader });
-        }
-    }
-
-    /// Submits `command` to the shard that owns `hash`, and follows the user to another shard if a
-    /// split moves the user meanwhile.
-    ///
-    /// The command and the futures of rare paths are boxed, to keep the future of each request
-    /// small.
-    async fn submit_to_owner(
-        &self,
-        hash: UserHash,
-        command: Box<Command>,
-        deadline: Instant,
-    ) -> Result<Committed, SubmitError> {
-        let groups = &self.inner.groups;
-        let mut shard = routing::likely_owner(groups, hash);
-
-        // Whether any attempt so far has gone unanswered. We remember this across shards, because
-        // whatever an attempt did in the old shard moves to the new one with the user.
-        let mut may_be_applied = false;
-        loop {
-            let reply = match self.submit(shard, &command, deadline).await {
-                // These errors tell the caller that nothing was applied. That is true of this
-                // attempt, but perhaps not of an earlier one, so we report an unknown outcome
-                // instead.
-                Err(SubmitError::Overloaded(_) | SubmitError::DiskFull(_)) if may_be_applied => {
-                    return Err(SubmitError::NoQuorum(shard.id()));
-                }
-                reply => reply?,
-            };
-            may_be_applied |= reply.may_be_applied;
-            let (outcome, index) = reply.value;
-
-            // We asked the wrong shard. Wait until some shard owns the user, and try there.
-            if let Outcome::Refused(Refusal::NotOwner { owned }) = outcome {
-                shard = Box::pin(routing::find_owner(groups, hash, shard, owned, deadline)).await?;
-                continue;
-            }
-
-            // A write may have been refused only because our own earlier attempt was applied, so
-            // its outcome is unknown. A fetch does not have this problem: the state machine
-            // recognizes its retry by the idempotency key, whatever has happened in between.
-            let is_write = !matches!(*command, Command::Fetch(_));
-            let is_refused = matches!(outcome, Outcome::Refused(_));
-            if is_write && is_refused && may_be_applied {
+    // Whether any attempt so far has gone unanswered. We remember this across shards, because
+    // whatever an attempt did in the old shard moves to the new one with the user.
+    let mut may_be_applied = false;
+    loop {
+        let reply = match submit(groups, shard, &command, deadline).await {
+            // These errors tell the caller that nothing was applied. That is true of this
+            // attempt, but perhaps not of an earlier one, so we report an unknown outcome
+            // instead.
+            Err(SubmitError::Overloaded(_) | SubmitError::DiskFull(_)) if may_be_applied => {
                 return Err(SubmitError::NoQuorum(shard.id()));
             }
+            reply => reply?,
+        };
+        may_be_applied |= reply.may_be_applied;
+        let (outcome, index) = reply.value;
 
-            return Ok(Committed { outcome, shard: shard.id(), index, leader: reply.leader });
+        // We asked the wrong shard. Wait until some shard owns the user, and try there.
+        if let Outcome::Refused(Refusal::NotOwner { owned }) = outcome {
+            shard = Box::pin(routing::find_owner(groups, hash, shard, owned, deadline)).await?;
+            continue;
         }
+
+        // A write may have been refused only because our own earlier attempt was applied, so
+        // its outcome is unknown. A fetch does not have this problem: the state machine
+        // recognizes its retry by the idempotency key, whatever has happened in between.
+        let is_write = !matches!(*command, Command::Fetch(_));
+        let is_refused = matches!(outcome, Outcome::Refused(_));
+        if is_write && is_refused && may_be_applied {
+            return Err(SubmitError::NoQuorum(shard.id()));
+        }
+
+        return Ok(Committed { outcome, shard: shard.id(), index, leader: reply.leader });
     }
+}
 
-    /// Has the leader of `shard` commit `command`, whether that is this node or another one.
-    /// Returns the outcome and the index of its log entry.
-    async fn submit(
-        &self,
-        shard: &Shard,
-        command: &Command,
-        deadline: Instant,
-    ) -> Result<LeaderReply<(Outcome, LogIndex)>, SubmitError> {
-        quota::check(&self.inner.groups, shard.id(), command)?;
+/// Has the leader of `shard` commit `command`, whether that is this node or another one.
+/// Returns the outcome and the index of its log entry.
+pub(crate) async fn submit(
+    groups: &Groups,
+    shard: &Shard,
+    command: &Command,
+    deadline: Instant,
+) -> Result<LeaderReply<(Outcome, LogIndex)>, SubmitError> {
+    quota::check(groups, shard.id(), command)?;
 
-        let attempt = move |leader: NodeId, timeout: Duration| async move {
-            // Nobody would wait for the outcome.
-            if timeout.is_zero() {
-                return Err(LeaderError::Unknown);
-            }
-            if leader == self.inner.groups.me {
-                return shard.batcher.submit(command.clone(), trace::current()).await;
-            }
-            self.forward(shard, leader, Box::new(command.clone()), timeout).await
-        };
-        let reply = ask_leader(shard, deadline, attempt).await?;
+    let attempt = move |leader: NodeId, timeout: Duration| async move {
+        // Nobody would wait for the outcome.
+        if timeout.is_zero() {
+            return Err(LeaderError::Unknown);
+        }
+        if leader == groups.me {
+            return shard.batcher.submit(command.clone(), trace::current()).await;
+        }
+        forward(groups, shard, leader, Box::new(command.clone()), timeout).await
+    };
+    let reply = ask_leader(shard, deadline, attempt).await?;
 
-        failpoint::BEFORE_REPLY.reach();
-        Ok(reply)
-    }
+    failpoint::BEFORE_REPLY.reach();
+    Ok(reply)
+}
 
-    /// Sends `command` to `leader` once, and waits up to `timeout` for the outcome.
-    async fn forward(
-        &self,
-        shard: &Shard,
-        leader: NodeId,
-        command: Box<Command>,
-        timeout: Duration,
-    ) -> Result<(Outcome, LogIndex), LeaderError> {
-        let version = self.inner.groups.membership.state().version.active;
-        let send = async |trace| {
-            // Fetches are small and frequent, so the forwarder sends several in one frame.
-            if matches!(*command, Command::Fetch(_)) {
-                return shard.forwarder.submit(leader, command, version, trace, timeout).await;
-            }
+/// Sends `command` to `leader` once, and waits up to `timeout` for the outcome.
+async fn forward(
+    groups: &Groups,
+    shard: &Shard,
+    leader: NodeId,
+    command: Box<Command>,
+    timeout: Duration,
+) -> Result<(Outcome, LogIndex), LeaderError> {
+    let version = groups.membership.state().version.active;
+    let send = async |trace| {
+        // Fetches are small and frequent, so the forwarder sends several in one frame.
+        if matches!(*command, Command::Fetch(_)) {
+            return shard.forwarder.submit(leader, command, version, trace, timeout).await;
+        }
 
-            // Check the size before sending. If the command did not fit into a frame, the call
-            // would fail, and a failed call counts as an unknown outcome.
-            entry::check_size(&command)?;
+        // Check the size before sending. If the command did not fit into a frame, the call
+        // would fail, and a failed call counts as an unknown outcome.
+        entry::check_size(&command)?;
 
-            let write = ForwardWrite { shard: shard.id(), command, version, trace, timeout };
-            // Boxed to keep the future of a fetch small.
-            Box::pin(self.inner.groups.pool.call(leader, write, timeout)).await?
-        };
+        let write = ForwardWrite { shard: shard.id(), command, version, trace, timeout };
+        // Boxed to keep the future of a fetch small.
+        Box::pin(groups.pool.call(leader, write, timeout)).await?
+    };
 
-        // If the request is not traced, sending is all there is to do.
-        let traced = self.inner.environment.spans.as_ref().zip(trace::current());
-        let Some((spans, parent)) = traced else { return send(None).await };
+    // If the request is not traced, sending is all there is to do.
+    let traced = groups.spans.as_ref().zip(trace::current());
+    let Some((spans, parent)) = traced else { return send(None).await };
 
-        // Otherwise, record a span for the hop to the leader.
-        let context = parent.child();
-        let began = Instant::now();
-        let result = send(Some(context)).await;
+    // Otherwise, record a span for the hop to the leader.
+    let context = parent.child();
+    let began = Instant::now();
+    let result = send(Some(context)).await;
 
-        let label = match &result {
-            Ok(_) => "done",
-            Err(LeaderError::NotLeader { .. }) => "not_leader",
-            Err(LeaderError::Overloaded) => "overloaded",
-            Err(LeaderError::Unknown) => "unknown",
-            Err(LeaderError::TooLarge) => "too_large",
-        };
-        spans.record(Span {
-            name: "forward",
-            context,
-            parent: Some(parent.span),
-            kind: SpanKind::Client,
-            began,
-            ended: Instant::now(),
-            attributes: vec![
-                ("oncekey.shard", Attribute::Number(shard.id().0.into())),
-                ("oncekey.leader", Attribute::Number(leader.0)),
-                ("oncekey.result", Attribute::Word(label)),
-            ],
-        });
-        result
-    }
+    let label = match &result {
+        Ok(_) => "done",
+        Err(LeaderError::NotLeader { .. }) => "not_leader",
+        Err(LeaderError::Overloaded) => "overloaded",
+        Err(LeaderError::Unknown) => "unknown",
+        Err(LeaderError::TooLarge) => "too_large",
+    };
+    spans.record(Span {
+        name: "forward",
+        context,
+        parent: Some(parent.span),
+        kind: SpanKind::Client,
+        began,
+        ended: Instant::now(),
+        attributes: vec![
+            ("oncekey.shard", Attribute::Number(shard.id().0.into())),
+            ("oncekey.leader", Attribute::Number(leader.0)),
+            ("oncekey.result", Attribute::Word(label)),
+        ],
+    });
+    result
 }

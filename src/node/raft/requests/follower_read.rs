@@ -14,10 +14,7 @@ use oncekey_types::{LogIndex, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{
-    replication::types::Vote,
-    shard::{batcher::LeaderError, handle::Shard},
-};
+use crate::{group::error::LeaderError, replication::types::Vote, shard::handle::Shard};
 
 /// How long a read waits for this node's replica before it asks the leader, too.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);

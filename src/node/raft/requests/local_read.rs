@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    environment::fault::Fault, membership::groups::Groups, node::running::Node,
-    requests::routing::shards_for, shard::handle::Shard,
+    environment::fault::Fault, membership::groups::Groups, requests::routing::shards_for,
+    shard::handle::Shard,
 };
 
 /// A read from one replica. It may be stale.
@@ -30,53 +30,39 @@ pub(crate) struct ReadReplica {
     pub(crate) query: Query,
 }
 
-impl Node {
-    /// Reads from this node's replica, without a quorum. Returns `None` if this node has no usable
-    /// replica that owns the query's user.
-    ///
-    /// # Errors
-    ///
-    /// A [`Fault`] of the disk, which stops the node.
-    pub async fn query_local(&self, query: &Query) -> Result<Option<LocalRead>, Fault> {
-        let groups = &self.inner.groups;
-        // During a split, either of two shards may own the user.
-        let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
-        if let Some(found) = read(groups, likely_owner, query).await? {
-            return Ok(Some(found));
-        }
-
-        let Some(other_owner) = other_owner else { return Ok(None) };
-        read(groups, other_owner, query).await
+/// Reads from this node's replica of the shard that owns the query's user, if it has a usable one.
+pub(crate) async fn read_own(groups: &Groups, query: &Query) -> Result<Option<LocalRead>, Fault> {
+    // During a split, either of two shards may own the user.
+    let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
+    if let Some(found) = read(groups, likely_owner, query).await? {
+        return Ok(Some(found));
     }
 
-    /// Reads from this node's replica, or else from the nearest one that answers. Needs no quorum.
-    /// Returns `None` if no replica answers before `deadline`.
-    ///
-    /// # Errors
-    ///
-    /// A [`Fault`] of the disk, which stops the node.
-    pub async fn query_any_replica(
-        &self,
-        query: &Query,
-        deadline: Instant,
-    ) -> Result<Option<LocalRead>, Fault> {
-        let Ok(local) = timeout_at(deadline, self.query_local(query)).await else {
-            return Ok(None);
-        };
-        if let Some(read) = local? {
-            return Ok(Some(read));
-        }
+    let Some(other_owner) = other_owner else { return Ok(None) };
+    read(groups, other_owner, query).await
+}
 
-        let groups = &self.inner.groups;
-        let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
-        for shard in [likely_owner].into_iter().chain(other_owner) {
-            let read = read_nearest(groups, shard, query, deadline).await;
-            if read.is_some() {
-                return Ok(read);
-            }
-        }
-        Ok(None)
+/// Reads from this node's replica, or else from the nearest one that answers before `deadline`.
+pub(crate) async fn read_any(
+    groups: &Groups,
+    query: &Query,
+    deadline: Instant,
+) -> Result<Option<LocalRead>, Fault> {
+    let Ok(local) = timeout_at(deadline, read_own(groups, query)).await else {
+        return Ok(None);
+    };
+    if let Some(read) = local? {
+        return Ok(Some(read));
     }
+
+    let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
+    for shard in [likely_owner].into_iter().chain(other_owner) {
+        let read = read_nearest(groups, shard, query, deadline).await;
+        if read.is_some() {
+            return Ok(read);
+        }
+    }
+    Ok(None)
 }
 
 /// Reads from the nearest other node that has a replica of `shard` and answers.

@@ -5,6 +5,7 @@ pub(crate) mod commands;
 pub(crate) mod error;
 pub(crate) mod follower_read;
 pub(crate) mod local_read;
+pub(crate) mod queries;
 pub(crate) mod quota;
 pub(crate) mod remote_watch;
 pub(crate) mod replica_backup;

@@ -18,7 +18,6 @@ use tokio::{
 use crate::{
     environment::fault::Fault,
     membership::groups::Groups,
-    node::running::Node,
     requests::{local_read, routing::shards_for},
 };
 
@@ -71,34 +70,28 @@ pub(crate) async fn answer(
     }
 }
 
-impl Node {
-    /// Waits until the leader's result for `query` differs from `known`.
-    ///
-    /// This is for a node without a replica of the user. On a node that has one, it never returns;
-    /// use [`watch`](Self::watch) there.
-    pub async fn remote_change(&self, query: &Query, known: &QueryResult) {
-        let groups = &self.inner.groups;
-        loop {
-            let Ok((shard, _)) = shards_for(groups, query) else { return pending().await };
-            if groups.hosts(&shard.group) {
-                pending::<()>().await;
-            }
+/// Waits until the leader's result for `query` differs from `known`. Never returns on a node that
+/// has a replica of the user.
+pub(crate) async fn changed(groups: &Groups, query: &Query, known: &QueryResult) {
+    loop {
+        let Ok((shard, _)) = shards_for(groups, query) else { return pending().await };
+        if groups.hosts(&shard.group) {
+            pending::<()>().await;
+        }
 
-            let request =
-                AwaitChange { shard: shard.id(), query: query.clone(), known: known.clone() };
-            let answer = match shard.group.routing_leader() {
-                Some(leader) => {
-                    let call = groups.pool.call(leader, request, HELD_FOR + GRACE);
-                    shard.group.unless_replaced(leader, call).await.and_then(Result::ok)
-                }
-                None => None,
-            };
-
-            match answer.flatten() {
-                Some(answer) if answer != *known => return,
-                Some(_) => {}
-                None => sleep(RETRY_PAUSE).await,
+        let request = AwaitChange { shard: shard.id(), query: query.clone(), known: known.clone() };
+        let answer = match shard.group.routing_leader() {
+            Some(leader) => {
+                let call = groups.pool.call(leader, request, HELD_FOR + GRACE);
+                shard.group.unless_replaced(leader, call).await.and_then(Result::ok)
             }
+            None => None,
+        };
+
+        match answer.flatten() {
+            Some(answer) if answer != *known => return,
+            Some(_) => {}
+            None => sleep(RETRY_PAUSE).await,
         }
     }
 }

@@ -35,13 +35,13 @@ use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, Split, UserHash};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
-    group::raft_group::Destination,
+    group::{error::LeaderError, raft_group::Destination},
     membership::groups::Groups,
     requests::{
         error::SubmitError,
         follower_read::{Answer, FollowerRead},
     },
-    shard::{batcher::LeaderError, handle::Shard},
+    shard::handle::Shard,
 };
 
 /// How long a request waits for a leader during an [outage](Destination::Outage).

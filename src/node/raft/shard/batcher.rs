@@ -25,12 +25,12 @@ use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use futures_util::FutureExt as _;
 use oncekey_state_machine::{
     ClusterVersion,
-    codec::{TooLarge, entry::Commands},
+    codec::entry::Commands,
     command::{Command, Policy},
     outcome::Outcome,
 };
 use oncekey_storage::failpoint;
-use oncekey_types::{LogIndex, NodeId, ShardId};
+use oncekey_types::{LogIndex, ShardId};
 use openraft::{
     ReadPolicy,
     async_runtime::WatchReceiver as _,
@@ -38,7 +38,6 @@ use openraft::{
     raft::ClientWriteResponse,
 };
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -52,6 +51,7 @@ use crate::{
         poll::poll_once,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
+    group::error::LeaderError,
     liveness::detector::Liveness,
     replication::{
         integrity::Integrity,
@@ -64,7 +64,6 @@ use crate::{
         queue::{self, Gathered, Lane, Receiver, Sender},
         read_ahead::ReadAhead,
     },
-    transport::link::CallError,
 };
 
 /// If nothing is in flight, an entry waits for more commands only if at least this many are
@@ -80,32 +79,6 @@ const IN_FLIGHT_MAX: usize = 16;
 const ENTRY_EVERY: Duration = Duration::from_millis(5);
 /// How long the uploads that are in flight may delay a fetch.
 const UPLOADS_DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// Why a request to the leader of a group has no result.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum LeaderError {
-    /// The receiving node does not lead the group, or lost leadership in the meantime. It may know
-    /// the leader.
-    NotLeader { leader: Option<NodeId> },
-    /// The queue of commands is full. Nothing was proposed.
-    Overloaded,
-    /// The leader has stopped or did not respond. The request may have been carried out.
-    Unknown,
-    /// The command does not fit into an entry. Nothing was proposed.
-    TooLarge,
-}
-
-impl From<CallError> for LeaderError {
-    fn from(_: CallError) -> Self {
-        Self::Unknown
-    }
-}
-
-impl From<TooLarge> for LeaderError {
-    fn from(_: TooLarge) -> Self {
-        Self::TooLarge
-    }
-}
 
 /// The outcomes of commands that were submitted together, and the index of their log entry.
 pub(crate) type BatchResult = Result<(Vec<Outcome>, LogIndex), LeaderError>;

@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     environment::{Blocking, trace::TraceContext},
-    shard::batcher::LeaderError,
+    group::error::LeaderError,
     transport::{pool::PeerPool, wire},
 };
 

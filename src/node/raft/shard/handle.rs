@@ -16,15 +16,12 @@ use crate::{
         Clock,
         fault::{BoxError, Fault, FaultSink},
     },
-    group::{raft_group::Group, read_index::FollowerVote},
+    group::{error::LeaderError, raft_group::Group, read_index::FollowerVote},
     replication::{
         codec::decode_header,
         records::{Records, view_header},
     },
-    shard::{
-        batcher::{Batcher, LeaderError},
-        forwarder::Forwarder,
-    },
+    shard::{batcher::Batcher, forwarder::Forwarder},
 };
 
 /// How many threads of a shard may read from the disk at the same time, for queries or to read

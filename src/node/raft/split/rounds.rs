@@ -36,13 +36,14 @@ use crate::{
         fault::{BoxError, chain},
         throttle::Throttle,
     },
+    group::error::LeaderError,
     replication::{
         comparison::{ChecksumAt, Verdict},
         records::{Records, view_header},
         window::Window,
     },
     requests::routing,
-    shard::{batcher::LeaderError, handle::Shard},
+    shard::handle::Shard,
     split::{growth::Growth, pipeline},
 };
 

@@ -24,7 +24,6 @@ use crate::{
     group::{monitor, raft_group::Group},
     liveness::detector::{Liveness, PeerPath},
     membership::groups::Groups,
-    node::config::NodeConfig,
     replication::types::{LogId, TypeConfig},
     shard::handle::Shard,
     transport::pool::PeerPool,
@@ -167,12 +166,15 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// `clock` must be the node's own wall clock, not the cluster clock. The cluster clock is the
     /// median of the times in these reports, so reporting it would hide a wrong clock.
-    pub(crate) fn new(config: &NodeConfig, clock: Clock, groups: &Arc<Groups>) -> Self {
-        let shared_settings = Mutex::new(config.shared_settings.clone());
+    pub(crate) fn new(
+        shared_settings: BTreeMap<String, String>,
+        clock: Clock,
+        groups: &Arc<Groups>,
+    ) -> Self {
         Self {
             started: clock.now(),
             clock,
-            shared_settings,
+            shared_settings: Mutex::new(shared_settings),
             groups: Arc::clone(groups),
             server_alarms: Mutex::default(),
         }

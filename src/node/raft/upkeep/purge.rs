@@ -30,7 +30,6 @@ use tokio::time::Instant;
 
 use crate::{
     environment::throttle::Throttle, group::raft_group::Group, membership::groups::Groups,
-    node::config::NodeConfig,
 };
 
 /// The number of segments in the log while no entries are kept for other members.
@@ -63,12 +62,18 @@ pub(crate) struct Purger {
 }
 
 impl Purger {
-    pub(crate) fn new(config: &NodeConfig, groups: Arc<Groups>, wal: Wal) -> Self {
+    /// A group makes a checkpoint after `log_entries_max` entries.
+    pub(crate) fn new(
+        groups: Arc<Groups>,
+        wal: Wal,
+        log_entries_max: u64,
+        retry_window: Duration,
+    ) -> Self {
         Self {
             groups,
             wal,
-            entries_kept: config.log_entries_max / 2,
-            age_max: Duration::from_millis(config.policy.retry_window_ms) / 2,
+            entries_kept: log_entries_max / 2,
+            age_max: retry_window / 2,
             marks: BTreeMap::new(),
             is_erasing_due: false,
             warnings: Throttle::default(),

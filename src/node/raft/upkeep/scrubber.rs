@@ -21,7 +21,7 @@ use crate::{
     cluster::state::shard_of_group,
     group::raft_group::Group,
     membership::groups::Groups,
-    repair::scrub::{ScrubPace, ScrubResult},
+    repair::scrub::{self, ScrubPace, ScrubResult},
     requests::quota,
 };
 
@@ -133,7 +133,8 @@ impl Scrubber {
                 continue;
             }
 
-            let result = group.scrub(pace, |bytes| progress.lock().bytes_read += bytes).await;
+            let result =
+                scrub::run(&group, pace, |bytes| progress.lock().bytes_read += bytes).await;
             if let ScrubResult::Inconclusive(reason) = &result {
                 tracing::warn!(shard = %group.name(), reason, "the scrub of a replica was inconclusive");
                 is_conclusive = false;
