@@ -168,7 +168,7 @@ pub use cluster::{
 pub use environment::{Environment, fault::Fault, trace};
 pub use failover::alarm::GroupAlarm;
 pub use group::voters::ChangeError;
-pub use liveness::detector::{PeerPath, Timing};
+pub use liveness::{peer_table::PeerPath, timing::Timing};
 pub use membership::usage::CopyProgress;
 pub use node::{config::NodeConfig, error::StartError, running::Node};
 #[cfg(feature = "failpoints")]

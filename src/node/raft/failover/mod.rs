@@ -2,3 +2,4 @@
 
 pub(crate) mod alarm;
 pub(crate) mod slow_commits;
+pub(crate) mod view;

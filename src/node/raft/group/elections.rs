@@ -91,7 +91,8 @@ impl ElectionTimer {
         // After each vote, give that election time to finish, with exponential backoff. The votes
         // must be cast and synced, and the voters must hear of the result.
         let voters = metrics.membership_config.voter_ids();
-        let round_trip = group.liveness.round_trip_among(voters, |round_trip| round_trip.mean);
+        let round_trip =
+            group.liveness.peers().round_trip_among(voters, |round_trip| round_trip.mean);
         let election_time = group.node_timeout() / 2 + 3 * round_trip;
         if has_voted {
             self.turns_from =
@@ -111,7 +112,7 @@ impl ElectionTimer {
         let step = election_time / 2;
         let turns_from = *self.turns_from.get_or_insert(now);
         let mut turn = turns_from + step * position(group, metrics, priority);
-        if group.liveness.leader_of(group.id).is_some() {
+        if group.liveness.peers().leader_of(group.id).is_some() {
             turn += CLAIM_TIME;
         }
         if now >= turn && self.pre_vote.is_empty() {
@@ -143,7 +144,7 @@ async fn campaign(group: Arc<Group>, last: Vote) {
     let would_vote = |voter| {
         let request = RequestVote { group: group.id, is_pre_vote: true, rpc: rpc.clone() };
         // A voter that is lost must not hold up the next attempt.
-        let response = group.pool.call(voter, request, group.liveness.timeout(voter));
+        let response = group.pool.call(voter, request, group.liveness.peers().timeout(voter));
         async { response.await.is_ok_and(|response| response.vote_granted) }
     };
 
@@ -184,7 +185,9 @@ async fn quorum_agrees<F: Future<Output = bool>>(
 /// it comes after all of them.
 fn position(group: &Group, metrics: &RaftMetrics<TypeConfig>, priority: ElectionPriority) -> u32 {
     let can_lead = |voter: &NodeId| {
-        *voter == group.me || group.liveness.is_alive(*voter) && !group.liveness.cannot_lead(*voter)
+        *voter == group.me
+            || group.liveness.peers().is_alive(*voter)
+                && !group.liveness.peers().cannot_lead(*voter)
     };
     let living = metrics.membership_config.voter_ids().filter(can_lead).collect();
     let living = in_order(living, group.id, |voter| group.rank(voter));
@@ -212,10 +215,10 @@ fn in_order(
 
 /// Whether the group has a live leader other than `node`, as far as this node knows.
 pub(crate) fn has_other_leader(group: &Group, node: NodeId) -> bool {
-    match group.leader() {
+    match group.raft_leader() {
         Some(leader) if leader == node || group.has_transferred_leadership() => false,
         Some(leader) if leader == group.me => {
-            group.leads() && group.has_quorum(|voter| group.liveness.is_alive(voter))
+            group.leads() && group.has_quorum(|voter| group.liveness.peers().is_alive(voter))
         }
         Some(leader) => group.has_contact_with(leader),
         None => false,

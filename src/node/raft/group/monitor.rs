@@ -43,7 +43,7 @@ use crate::{
         elections::{ElectionPriority, ElectionTimer},
         raft_group::{Destination, Group},
     },
-    liveness::detector::{Fitness, Liveness},
+    liveness::{detector::Liveness, messages::Fitness},
     replication::{
         backlog::WorkStatus,
         integrity::Condition,
@@ -203,8 +203,9 @@ impl Monitor {
     /// the node timeout.
     fn has_steady_leader(&self) -> bool {
         let group = &self.group;
-        let is_recent = |leader| group.liveness.silent_for(leader) < group.node_timeout() / 2;
-        group.leads() || group.liveness.leader_of(group.id).is_some_and(is_recent)
+        let is_recent =
+            |leader| group.liveness.peers().silent_for(leader) < group.node_timeout() / 2;
+        group.leads() || group.liveness.peers().leader_of(group.id).is_some_and(is_recent)
     }
 
     fn stall_max(&self) -> Duration {
@@ -288,7 +289,7 @@ impl Monitor {
         let liveness = &self.group.liveness;
         // The limit gives a voter time to find a route through other nodes.
         let limit = self.stall_max() + 12 * liveness.round_trip();
-        let is_reached = group.has_quorum(|voter| liveness.one_way_for(voter) <= limit);
+        let is_reached = group.has_quorum(|voter| liveness.peers().one_way_for(voter) <= limit);
         (group.has_voter(group.me) && !is_reached).then_some(GroupAlarm::Unreachable)
     }
 
@@ -297,7 +298,8 @@ impl Monitor {
         let group = &self.group;
         let liveness = &self.group.liveness;
         let limit = self.stall_max() + 2 * liveness.round_trip();
-        let is_responsive = |voter| liveness.silent_for(voter) <= liveness.link_timeout(voter);
+        let is_responsive =
+            |voter| liveness.peers().silent_for(voter) <= liveness.peers().link_timeout(voter);
 
         // Pings are not enough, because nodes answer them even while Raft hangs on either side. A
         // quorum must also have acknowledged this leader recently.
@@ -388,7 +390,7 @@ impl Monitor {
     fn check_slow_commits(&mut self, metrics: &RaftMetrics<TypeConfig>) {
         let group = &self.group;
         let liveness = &group.liveness;
-        let slow_node = liveness.lowest_slow_node();
+        let slow_node = liveness.peers().lowest_slow_node();
 
         // Two nodes may have gone on standby before either heard of the other. Only the one with the
         // lower id stays on standby.
@@ -402,13 +404,15 @@ impl Monitor {
         }
 
         let applied = metrics.last_applied.map(|log_id| log_id.index);
-        let round_trip =
-            liveness.round_trip_among(metrics.membership_config.voter_ids(), |each| each.least);
+        let round_trip = liveness
+            .peers()
+            .round_trip_among(metrics.membership_config.voter_ids(), |each| each.least);
         if !self.slow_commits.is_slow(metrics.last_log_index, applied, round_trip) {
             return;
         }
 
-        let is_fit = |voter| voter != group.me && liveness.fitness(voter) == Some(Fitness::Leader);
+        let is_fit =
+            |voter| voter != group.me && liveness.peers().fitness(voter) == Some(Fitness::Leader);
         if is_quorum(is_fit, metrics.membership_config.membership().get_joint_config()) {
             *group.found_slow.lock() = Some(Instant::now());
             tracing::warn!(

@@ -4,7 +4,7 @@
 //! memory and no work.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -23,11 +23,14 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    cluster::state::{ClusterState, group_name},
+    cluster::{
+        member::Member,
+        state::{ClusterState, group_name},
+    },
     environment::{Blocking, fault::chain, poll::poll_once},
-    failover::{alarm::GroupAlarm, slow_commits::STANDBY_AFTER_SLOWNESS},
+    failover::{alarm::GroupAlarm, slow_commits::STANDBY_AFTER_SLOWNESS, view::RaftView},
     group::replica::Replica,
-    liveness::detector::{Liveness, ReadPoint},
+    liveness::{detector::Liveness, messages::ReadPoint},
     replication::{
         applier::ApplyThread,
         comparison::{ChecksumAt, Comparison},
@@ -37,8 +40,9 @@ use crate::{
         log_store::LogStore,
         metrics::ShardMetrics,
         records::read_header,
+        staging_space::StagingSpace,
         state_machine::Raft,
-        types::{LogId, SnapshotMeta, TypeConfig, Vote, is_quorum},
+        types::{EntryResult, LogId, Proposal, SnapshotMeta, TypeConfig, Vote, is_quorum},
     },
     transport::pool::PeerPool,
 };
@@ -56,7 +60,7 @@ pub(crate) struct Group {
     /// The shard, or the membership group.
     pub(crate) id: ShardId,
     pub(crate) me: NodeId,
-    pub(crate) raft: Raft,
+    pub(super) raft: Raft,
     pub(crate) log: LogStore,
     /// The membership group does not use this clock, because its entries have no time.
     pub(crate) log_clock: Arc<LogClock>,
@@ -90,6 +94,25 @@ pub(crate) struct Group {
     pub(crate) freshness: Mutex<Freshness>,
     /// The last term whose leader has transferred leadership to another node.
     pub(crate) transferred_term: AtomicU64,
+}
+
+/// What a [`Group`] is made of.
+pub(crate) struct GroupParts {
+    pub(crate) id: ShardId,
+    pub(crate) me: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
+    pub(crate) log_clock: Arc<LogClock>,
+    pub(crate) store: ShardStore,
+    pub(crate) applier: Arc<ApplyThread>,
+    pub(crate) integrity: Arc<Integrity>,
+    pub(crate) blocking: Blocking,
+    pub(crate) staging_space: Arc<StagingSpace>,
+    pub(crate) metrics: Arc<ShardMetrics>,
+    pub(crate) pool: Arc<PeerPool>,
+    pub(crate) liveness: Arc<Liveness>,
+    pub(crate) followers: Arc<Followers>,
+    pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
 }
 
 /// Where the requests of a group go.
@@ -160,19 +183,50 @@ pub(crate) struct GroupMembers {
 }
 
 impl Group {
+    pub(crate) fn new(parts: GroupParts) -> Self {
+        let is_discarded = Arc::clone(&parts.applier.is_discarded);
+        Self {
+            id: parts.id,
+            me: parts.me,
+            replica: Replica::new(parts.id, parts.raft.clone(), is_discarded, parts.staging_space),
+            raft: parts.raft,
+            log: parts.log,
+            log_clock: parts.log_clock,
+            store: parts.store,
+            applier: parts.applier,
+            integrity: parts.integrity,
+            blocking: parts.blocking,
+            metrics: parts.metrics,
+            pool: parts.pool,
+            liveness: parts.liveness,
+            followers: parts.followers,
+            cluster: parts.cluster,
+            destination: watch::Sender::default(),
+            freshness: Mutex::default(),
+            replicated: Mutex::default(),
+            leader_contact: Mutex::default(),
+            log_held_since: Mutex::default(),
+            vote_requests: AtomicU64::default(),
+            alarm: Mutex::default(),
+            is_stuck: false.into(),
+            found_slow: Mutex::default(),
+            transferred_term: AtomicU64::default(),
+        }
+    }
+
     /// The group's name in logs.
     pub(crate) fn name(&self) -> String {
         group_name(self.id)
     }
 
-    /// The leader as this replica knows it. It may be lost.
-    pub(crate) fn leader(&self) -> Option<NodeId> {
+    /// The leader as openraft knows it. It may be lost, so requests go to [`Self::routing_leader`].
+    pub(crate) fn raft_leader(&self) -> Option<NodeId> {
         self.raft.metrics().borrow_watched().current_leader
     }
 
     /// Whether this node leads the group and can serve it.
     pub(crate) fn leads(&self) -> bool {
-        self.leader() == Some(self.me)
+        self.raft_leader() == Some(self.me)
             && !self.has_transferred_leadership()
             && !self.alarm.lock().as_ref().is_some_and(GroupAlarm::deposes_leader)
     }
@@ -184,12 +238,12 @@ impl Group {
         if self.leads() {
             return Some(self.me);
         }
-        self.followed_leader().or_else(|| self.liveness.leader_of(self.id))
+        self.followed_leader().or_else(|| self.liveness.peers().leader_of(self.id))
     }
 
     /// The other node that this replica follows, if that is alive and says that it leads.
     pub(crate) fn followed_leader(&self) -> Option<NodeId> {
-        self.leader().filter(|leader| self.has_contact_with(*leader))
+        self.raft_leader().filter(|leader| self.has_contact_with(*leader))
     }
 
     /// The node to which requests go, also on a node without a replica.
@@ -254,7 +308,7 @@ impl Group {
         let began = Instant::now();
         loop {
             let members = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
-            let is_alive = |voter| self.liveness.is_alive(voter);
+            let is_alive = |voter| self.liveness.peers().is_alive(voter);
             let comparison = Comparison::new(self.me, own, self.integrity.origin(), &members);
             let comparison = comparison.ask(&self.pool, self.id, is_alive).await;
             self.integrity.conclude(own, &comparison);
@@ -264,8 +318,31 @@ impl Group {
         }
     }
 
-    pub(crate) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
+    pub(super) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
+    }
+
+    pub(crate) fn raft_view(&self) -> RaftView {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        RaftView {
+            me: self.me,
+            term: metrics.current_term,
+            vote: metrics.vote,
+            leader: metrics.current_leader,
+            members: Arc::clone(&metrics.membership_config),
+            last_log: metrics.last_log_index,
+            committed: metrics.local_committed,
+            applied: metrics.last_applied,
+            checkpointed: metrics.snapshot,
+            purged: metrics.purged,
+            quorum_acked_ago: metrics.last_quorum_acked.map(|at| at.elapsed()),
+        }
+    }
+
+    /// The last entry that each voter and learner is known to have. Empty unless this node leads.
+    pub(crate) fn matched(&self) -> BTreeMap<NodeId, Option<LogId>> {
+        self.raft.metrics().borrow_watched().replication.clone().unwrap_or_default()
     }
 
     /// The candidate or leader that this node voted for last, or follows.
@@ -363,7 +440,7 @@ impl Group {
         let mut known = Some(self.me);
         loop {
             self.leader_changed_from(known).await;
-            match self.leader() {
+            match self.raft_leader() {
                 Some(leader) if leader != self.me => return leader,
                 leader => known = leader,
             }
@@ -385,13 +462,51 @@ impl Group {
         }
     }
 
+    /// Writes the first entry of a new group, which names its `voters`, and campaigns. Fails if the
+    /// group already has a vote or an entry.
+    pub(crate) async fn initialize(&self, voters: BTreeMap<NodeId, Member>) -> Result<(), String> {
+        self.raft.initialize(voters).await.map_err(|error| chain(&error))
+    }
+
+    /// Commits and applies one entry. Returns `None` if this node does not lead, or the outcome is
+    /// unknown.
+    pub(crate) async fn propose(&self, proposal: Proposal) -> Option<EntryResult> {
+        Some(self.raft.client_write(proposal).await.ok()?.data)
+    }
+
+    /// Begins to make the state durable; [`RaftView::checkpointed`] shows when it is.
+    pub(crate) async fn request_checkpoint(&self) {
+        // This fails only if openraft has stopped, which `upkeep::maintenance` reports.
+        let _ = self.raft.trigger().snapshot().await;
+    }
+
+    /// Begins to purge the log up to the entry `last`, which must be checkpointed.
+    pub(crate) async fn request_purge(&self, last: u64) {
+        self.followers.note_purge(last);
+        // This fails only if openraft has stopped, which `upkeep::maintenance` reports.
+        let _ = self.raft.trigger().purge_log(last).await;
+    }
+
+    /// Stops openraft, and waits until it no longer writes to the log or the state.
+    pub(crate) async fn shutdown(&self) {
+        if let Err(error) = self.raft.try_shutdown().await {
+            tracing::warn!(shard = %self.name(), %error, "a group did not stop cleanly");
+        }
+    }
+
+    /// Lets a test change the members behind the back of the membership group.
+    #[cfg(test)]
+    pub(crate) fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
     /// Transfers leadership to `to`, which campaigns when it has the whole log.
     ///
     /// From now on openraft accepts no writes in this term, even if `to` never campaigns. Normally
     /// openraft's election timer would end that state, but we have turned it off. So this node
     /// stops reporting that it leads, which lets any voter campaign.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
-        self.transferred_term.store(self.raft_metrics().current_term, Ordering::Relaxed);
+        self.transferred_term.store(self.raft_view().term, Ordering::Relaxed);
         self.raft.trigger().transfer_leader(to).await
     }
 
@@ -399,14 +514,6 @@ impl Group {
     pub(crate) fn has_transferred_leadership(&self) -> bool {
         let term = self.raft.metrics().borrow_watched().current_term;
         term == self.transferred_term.load(Ordering::Relaxed)
-    }
-
-    /// Notes that the leader of `vote` has transferred its leadership, so that this node may vote
-    /// for another one.
-    pub(crate) fn note_transfer(&self, vote: &Vote) {
-        if self.voted_for() == *vote {
-            self.transferred_term.store(vote.leader_id.term, Ordering::Relaxed);
-        }
     }
 
     /// The [`ReadPoint`] of this leader: the last entry that it has applied, and how long ago a
@@ -501,10 +608,10 @@ impl Group {
 
     /// Whether `leader` is alive and has recently said that it leads.
     pub(crate) fn has_contact_with(&self, leader: NodeId) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < self.liveness.timeout(leader);
+        let is_recent = |at: Instant| at.elapsed() < self.liveness.peers().timeout(leader);
         let contact = *self.leader_contact.lock();
         contact.is_some_and(|(last, at)| last == leader && is_recent(at))
-            && self.liveness.is_alive(leader)
+            && self.liveness.peers().is_alive(leader)
     }
 }
 

@@ -4,7 +4,9 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use oncekey_types::NodeId;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -127,7 +129,7 @@ impl Group {
             return response(false);
         }
         // This node could not forward requests to a leader that it cannot reach.
-        if !self.liveness.is_alive(candidate) {
+        if !self.liveness.peers().is_alive(candidate) {
             return response(false);
         }
 
@@ -152,6 +154,19 @@ impl Group {
         // so every request is marked as a transfer to bypass it.
         rpc.leadership_transfer_from = Some(self.current_vote().await?);
         self.raft.vote(rpc).await.map_err(|error| chain(&error))
+    }
+
+    /// Handles a leader's announcement that it transfers its leadership. From now on this node may
+    /// vote for another one, and it campaigns if it is the target.
+    pub(crate) async fn transfer_leader(
+        &self,
+        rpc: TransferLeaderRequest<TypeConfig>,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, String> {
+        let leader = rpc.from_leader();
+        if self.voted_for() == *leader {
+            self.transferred_term.store(leader.leader_id.term, Ordering::Relaxed);
+        }
+        self.raft.handle_transfer_leader(rpc).await.map_err(|error| chain(&error))
     }
 
     /// The vote that openraft holds now. [`Self::voted_for`] reads its metrics, which lag behind.

@@ -210,7 +210,7 @@ impl Group {
 
     /// Makes the change, if this node leads the group.
     pub(crate) async fn change_as_leader(&self, change: &GroupChange) -> Result<(), ChangeFailure> {
-        let leader = self.leader();
+        let leader = self.raft_leader();
         if leader != Some(self.me) {
             return Err(ChangeFailure::NotLeader { leader });
         }
@@ -296,7 +296,7 @@ impl Group {
         for node in learners.difference(&nodes) {
             self.raft.add_learner(*node, member(*node)?, false).await.map_err(failed)?;
         }
-        for node in awaited.iter().filter(|node| self.liveness.is_alive(**node)) {
+        for node in awaited.iter().filter(|node| self.liveness.peers().is_alive(**node)) {
             self.wait_until_caught_up(*node).await?;
         }
 
@@ -328,10 +328,10 @@ impl Group {
         let last = self.log.last().map(|last| last.index);
         let started = Instant::now();
         loop {
-            if self.matched(node) >= last && self.applied_by(node).await >= last {
+            if self.matched_index(node) >= last && self.applied_by(node).await >= last {
                 return Ok(());
             }
-            let leader = self.leader();
+            let leader = self.raft_leader();
             if leader != Some(self.me) {
                 return Err(ChangeFailure::NotLeader { leader });
             }
@@ -375,19 +375,18 @@ impl Group {
     async fn can_take_over(&self, node: NodeId) -> bool {
         // This node may just have been deposed, and then holds its successor's vote. It must not
         // send that in a heartbeat: openraft panics if a leader receives its own vote.
-        let metrics = self.raft_metrics();
-        if !metrics.vote.is_committed() || metrics.vote.leader_id.node_id != self.me {
+        let raft = self.raft_view();
+        if !raft.vote.is_committed() || raft.vote.leader_id.node_id != self.me {
             return false;
         }
 
-        let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
-        let last = metrics.last_log_index.unwrap_or(0);
+        let last = raft.last_log.unwrap_or(0);
         let is_near = |index: Option<u64>| last.saturating_sub(index.unwrap_or(0)) <= LAG_MAX;
-        if !is_near(matched.map(|id| id.index)) {
+        if !is_near(self.matched_index(node)) {
             return false;
         }
 
-        let is_followed = self.is_followed_by(node, metrics.vote, metrics.local_committed);
+        let is_followed = self.is_followed_by(node, raft.vote, raft.committed);
         let (is_followed, applied) = tokio::join!(is_followed, self.applied_by(node));
         is_followed && is_near(applied)
     }
@@ -411,8 +410,10 @@ impl Group {
             leader_commit: None,
         };
         let heartbeat = Heartbeat(Append { group: self.id, rpc });
-        let reply =
-            self.pool.call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.timeout(voter)).await;
+        let reply = self
+            .pool
+            .call(voter, heartbeat, CONFIRM_TIMEOUT + self.liveness.peers().timeout(voter))
+            .await;
         matches!(
             reply,
             Ok(AppendResponse::Success
@@ -427,26 +428,23 @@ impl Group {
     }
 
     /// The index of the last log entry that `node` has, as far as this leader knows.
-    fn matched(&self, node: NodeId) -> Option<u64> {
-        let replication = self.raft_metrics().replication?;
-        replication.get(&node)?.as_ref().map(|last| last.index)
+    fn matched_index(&self, node: NodeId) -> Option<u64> {
+        self.matched().remove(&node)?.map(|last| last.index)
     }
 
     /// Chooses the next leader among the other voters that are in `wanted`. Of the voters that are
     /// alive and up to date, it takes the one in the most preferred region. If there is no such
     /// voter, it takes the one with the longest log. Returns `None` on a node that does not lead.
     pub(crate) fn transfer_target(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let metrics = self.raft_metrics();
-        let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
+        let raft = self.raft_view();
         let is_eligible =
-            |node: &NodeId| *node != self.me && voters.contains(node) && wanted.contains(node);
-        let replicas =
-            metrics.replication.into_iter().flatten().filter(|(node, _)| is_eligible(node));
+            |node: &NodeId| *node != self.me && raft.has_voter(*node) && wanted.contains(node);
+        let replicas = self.matched().into_iter().filter(|(node, _)| is_eligible(node));
 
-        let last = metrics.last_log_index.unwrap_or(0);
+        let last = raft.last_log.unwrap_or(0);
         let fitness = |(node, matched): &(NodeId, Option<LogId>)| {
             let is_near = last.saturating_sub(matched.map_or(0, |log_id| log_id.index)) <= LAG_MAX;
-            let is_able = is_near && self.liveness.is_alive(*node);
+            let is_able = is_near && self.liveness.peers().is_alive(*node);
             (is_able.then(|| Reverse(self.rank(*node))), *matched)
         };
         replicas.max_by_key(fitness).map(|(node, _)| node)

@@ -18,7 +18,8 @@ use tokio::{
 
 use crate::{
     liveness::{
-        detector::{Leads, Liveness, Ping, Pong},
+        detector::Liveness,
+        messages::{Leads, Ping, Pong},
         round_trip::RoundTrip,
     },
     transport::{
@@ -159,7 +160,7 @@ impl Pinger {
                 },
                 _ = ticks.tick() => {
                     let extra = estimate.map_or(FIRST_REPLY_TIME, |_| Duration::ZERO);
-                    if silence > liveness.link_timeout(*node) + extra {
+                    if silence > liveness.peers().link_timeout(*node) + extra {
                         return link.close_silent();
                     }
 

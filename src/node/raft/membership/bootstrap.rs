@@ -31,7 +31,7 @@ use crate::{
         initial_members::InitialMembers,
         member::{Incarnation, Member},
     },
-    environment::fault::{Fault, chain},
+    environment::fault::Fault,
     group::voters::ChangeError,
     membership::groups::Groups,
     transport::{
@@ -88,9 +88,9 @@ impl Bootstrap {
 
         wait_until_connected(&self.identity, &self.groups.pool, &initial).await;
         for group in pristine {
-            if let Err(error) = group.raft.initialize(voters.clone()).await {
+            if let Err(error) = group.initialize(voters.clone()).await {
                 // Another node has just replicated its log to us, so there is nothing left to do.
-                tracing::debug!(shard = %group.name(), error = chain(&error), "the group already exists");
+                tracing::debug!(shard = %group.name(), error, "the group already exists");
             }
         }
         tracing::info!(node = %me, members = initial.nodes.len(), "the cluster is formed");

@@ -79,7 +79,7 @@ impl MembershipGroup {
                 let reply = self.group.pool.call(leader, Propose(command.clone()), left).await;
                 reply.ok().and_then(Result::ok)
             };
-            let decided = match self.leader() {
+            let decided = match self.routing_leader() {
                 Some(leader) => self.group.unless_replaced(leader, ask(leader)).await.flatten(),
                 None => None,
             };
@@ -141,7 +141,7 @@ impl MembershipGroup {
         Propose(command): Propose,
     ) -> Result<ClusterResult, LeaderError> {
         if !self.leads() {
-            return Err(LeaderError::NotLeader { leader: self.group.leader() });
+            return Err(LeaderError::NotLeader { leader: self.group.raft_leader() });
         }
         self.decide(&command).await.ok_or(LeaderError::Unknown)
     }
@@ -160,7 +160,7 @@ impl MembershipGroup {
         // openraft accepts a write only if a quorum has answered the leader recently, which may not
         // be so in an idle group. The ReadIndex round makes sure of it.
         self.group.confirm_leadership().await.ok()?;
-        match self.group.raft.client_write(proposal).await.ok()?.data {
+        match self.group.propose(proposal).await? {
             EntryResult::Decided(result) => Some(result),
             EntryResult::Outcomes(..) | EntryResult::Nothing => None,
         }
@@ -176,7 +176,7 @@ impl MembershipGroup {
         self.group.leads()
     }
 
-    pub(crate) fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn routing_leader(&self) -> Option<NodeId> {
         self.group.routing_leader()
     }
 }

@@ -16,7 +16,10 @@ use crate::{
     environment::{Blocking, DiskGauge, cluster_clock::ClusterClock, trace::SpanSink},
     failover::alarm::GroupAlarm,
     group::raft_group::Group,
-    liveness::detector::{Fitness, Leads, Liveness, ReadPoint},
+    liveness::{
+        detector::Liveness,
+        messages::{Fitness, Leads, ReadPoint},
+    },
     membership::group::MembershipGroup,
     replication::{metas::ShardMetas, metrics::NodeMetrics, watchers::Watchers},
     shard::handle::Shard,
@@ -108,14 +111,14 @@ impl Groups {
 
     /// Whether `node` is this node, or replies to its pings.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.me || self.liveness.is_alive(node)
+        node == self.me || self.liveness.peers().is_alive(node)
     }
 
     /// The members that have been unavailable for so long that no replica should move to them.
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
         let others = self.pool.others().into_keys();
         let lost_after = self.liveness.timing.lost_after();
-        others.filter(|node| self.liveness.unavailable_for(*node) >= lost_after).collect()
+        others.filter(|node| self.liveness.peers().unavailable_for(*node) >= lost_after).collect()
     }
 
     /// Whether this node's replica of `shard` should take no more entries, because its disk is
@@ -128,7 +131,7 @@ impl Groups {
         let state = self.membership.state();
         state.shards.get(&shard).is_some_and(|placement| {
             let voters = &placement.current.voters;
-            let able = voters.iter().filter(|voter| self.liveness.can_store(**voter));
+            let able = voters.iter().filter(|voter| self.liveness.peers().can_store(**voter));
             placement.includes(self.me) && 2 * able.count() > voters.len()
         })
     }
@@ -142,7 +145,7 @@ impl Groups {
             return Fitness::Stalled;
         }
 
-        let mut fitness = if self.liveness.reaches_nobody() {
+        let mut fitness = if self.liveness.peers().reaches_nobody() {
             Fitness::Follower
         } else if self.all().any(|group| group.was_slow()) {
             Fitness::Slow
@@ -166,7 +169,7 @@ impl Groups {
         let is_unhealthy = if node == self.me {
             self.fitness() != Fitness::Leader
         } else {
-            self.liveness.cannot_lead(node)
+            self.liveness.peers().cannot_lead(node)
         };
         is_unhealthy || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
     }
@@ -200,7 +203,7 @@ impl Groups {
         let state = self.membership.state();
         let Some(placement) = state.shards.get(&shard) else { return Vec::new() };
 
-        let mut paths = Vec::from_iter(self.liveness.paths());
+        let mut paths = Vec::from_iter(self.liveness.peers().paths());
         paths.retain(|(node, _)| placement.current.contains(*node));
         paths.sort_by_key(|(_, path)| path.round_trip);
         paths.into_iter().map(|(node, _)| node).collect()
@@ -215,7 +218,7 @@ impl Groups {
                 group.note_quorum(node, *point, asked);
             }
 
-            if group.leader() != Some(node) {
+            if group.raft_leader() != Some(node) {
                 continue;
             }
             group.note_leader_contact(node);

@@ -13,7 +13,7 @@ use std::{
 use oncekey_types::NodeId;
 
 use crate::{
-    liveness::detector::Timing,
+    liveness::timing::Timing,
     membership::{groups::Groups, usage::DiskUsage},
 };
 
@@ -53,9 +53,9 @@ pub(crate) struct ClusterHealth {
 
 impl ClusterHealth {
     pub(crate) fn observe(groups: &Groups, usage: DiskUsage) -> Self {
-        let liveness = &groups.liveness;
-        let health = |node| match Health::after(liveness.unavailable_for(node), liveness.timing) {
-            Health::Up if liveness.is_suspect(node) => (node, Health::Suspect),
+        let peers = groups.liveness.peers();
+        let health = |node| match Health::after(peers.unavailable_for(node), peers.timing) {
+            Health::Up if peers.is_suspect(node) => (node, Health::Suspect),
             health => (node, health),
         };
         let nodes = groups.pool.others().into_keys().map(health).collect();

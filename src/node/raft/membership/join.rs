@@ -338,7 +338,7 @@ impl MembershipGroup {
         info: NodeInfo,
     ) -> Result<Option<NotAMember>, ClusterRefusal> {
         let UnverifiedNode { node, is_authenticated, incarnation, member } = from;
-        if self.leader().is_none() {
+        if self.routing_leader().is_none() {
             return Ok(Some(NotAMember::NoLeader(node)));
         }
 
@@ -385,7 +385,7 @@ impl MembershipGroup {
         // Its certificate is enough, so admit it without an operator.
         let liveness = &self.group.liveness;
         let replace_after = Duration::from_millis(liveness.timing.replace_after_ms);
-        let is_lost = |member| liveness.silent_for(member) >= replace_after;
+        let is_lost = |member| liveness.peers().silent_for(member) >= replace_after;
         let command = match admission(&self.state(), node, is_lost) {
             Ok(command) => command,
             Err(not_a_member) => return Ok(Some(not_a_member)),

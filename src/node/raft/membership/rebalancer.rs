@@ -343,7 +343,7 @@ impl Rebalancer {
             let alive_for = if *node == self.groups.me {
                 Some(self.groups.started.elapsed())
             } else {
-                self.groups.liveness.alive_for(*node)
+                self.groups.liveness.peers().alive_for(*node)
             };
             alive_for.is_some_and(|time| time >= SETTLE_TIME) && !self.groups.is_on_standby(*node)
         };

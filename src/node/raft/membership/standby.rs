@@ -31,7 +31,8 @@ pub(crate) async fn run(groups: Arc<Groups>) {
         // Consider only active nodes, because a draining node would have to give the leadership up
         // again.
         let state = groups.membership.state();
-        let can_lead = |node: NodeId| groups.liveness.is_alive(node) && !groups.is_on_standby(node);
+        let can_lead =
+            |node: NodeId| groups.liveness.peers().is_alive(node) && !groups.is_on_standby(node);
         let able: BTreeSet<NodeId> = state.active().filter(|node| can_lead(*node)).collect();
 
         for group in groups.all().filter(|group| group.leads()) {

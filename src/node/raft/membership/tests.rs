@@ -116,6 +116,6 @@ async fn a_shard_that_is_not_moving_gets_the_members_of_its_placement_back() {
     let cluster = Cluster::start().await;
     cluster.add_learner().await;
     let stale = ChangeMembers::RemoveNodes(BTreeSet::from([LEARNER]));
-    let removal = cluster.shard().raft.change_membership(stale, false).await.unwrap();
+    let removal = cluster.shard().raft().change_membership(stale, false).await.unwrap();
     until(|| cluster.shard().applied() > Some(removal.log_id) && cluster.has_learner()).await;
 }

@@ -13,7 +13,7 @@ use crate::{
         member::{Location, Member, Protocols},
     },
     environment::Environment,
-    liveness::detector::Timing,
+    liveness::timing::Timing,
     node::error::StartError,
 };
 

@@ -6,7 +6,6 @@ use std::sync::{Arc, atomic::AtomicU64};
 use oncekey_storage::{failpoint, state::ShardStore};
 use oncekey_types::ShardId;
 use openraft::{ConfigError, SnapshotPolicy, errors::RaftError};
-use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::Instant,
@@ -19,7 +18,7 @@ use crate::{
         fault::{Fault, FaultSink, chain},
         throttle::Throttle,
     },
-    group::{raft_group::Group, replica::Replica},
+    group::raft_group::{Group, GroupParts},
     liveness::detector::Liveness,
     membership::{
         group::MembershipGroup,
@@ -87,10 +86,10 @@ pub(crate) async fn start(
         cluster: state.clone(),
     };
 
+    let kind = GroupKind::Membership(published);
+    let (group, _) = builder.group(MEMBERSHIP_GROUP, kind, Arc::default()).await?;
     let membership = Arc::new(MembershipGroup {
-        group: builder
-            .group(MEMBERSHIP_GROUP, GroupKind::Membership(published), Arc::default())
-            .await?,
+        group,
         state,
         join_requests: Throttle::every(JOIN_PAUSE),
         admits_by_certificate: config.admits_by_certificate,
@@ -163,7 +162,7 @@ impl GroupBuilder {
             Arc::clone(&self.metas),
             Arc::clone(&log_clock),
         );
-        let group = self.group(id, kind, Arc::clone(&log_clock)).await?;
+        let (group, raft) = self.group(id, kind, Arc::clone(&log_clock)).await?;
 
         let environment = &self.config.environment;
         let blocking = environment.blocking.clone();
@@ -172,7 +171,7 @@ impl GroupBuilder {
             ReadAhead::new(group.store.clone(), blocking.clone(), Arc::clone(&disk_reads));
         let batcher = Batcher::start(Proposer {
             shard: id,
-            raft: group.raft.clone(),
+            raft,
             integrity: Arc::clone(&group.integrity),
             liveness: Arc::clone(&self.liveness),
             read_ahead: Arc::new(read_ahead),
@@ -243,13 +242,13 @@ impl GroupBuilder {
         Ok(raft)
     }
 
-    /// Starts a Raft group from what is on disk.
+    /// Starts a Raft group from what is on disk. Also returns the handle to openraft, for the batcher.
     async fn group(
         &self,
         id: ShardId,
         kind: GroupKind,
         log_clock: Arc<LogClock>,
-    ) -> Result<Arc<Group>, StartError> {
+    ) -> Result<(Arc<Group>, Raft), StartError> {
         let Self { config, pool, disk, .. } = self;
         let failed =
             |error: &dyn std::error::Error| StartError::Shard { shard: id, reason: chain(error) };
@@ -280,35 +279,24 @@ impl GroupBuilder {
         let raft =
             self.raft(network, log.clone(), machine).await.map_err(|error| failed(&error))?;
 
-        let is_discarded = Arc::clone(&applier.is_discarded);
-        let replica = Replica::new(id, raft.clone(), is_discarded, Arc::clone(&self.staging_space));
-        Ok(Arc::new(Group {
+        let group = Group::new(GroupParts {
             id,
             me: config.node,
-            raft,
+            raft: raft.clone(),
             log,
             log_clock,
             store,
             applier,
             integrity,
             blocking,
-            replica,
-            replicated: Mutex::default(),
+            staging_space: Arc::clone(&self.staging_space),
             metrics,
             pool: Arc::clone(pool),
             liveness: Arc::clone(&self.liveness),
             followers,
             cluster: self.cluster.clone(),
-            leader_contact: Mutex::default(),
-            log_held_since: Mutex::default(),
-            vote_requests: AtomicU64::default(),
-            destination: watch::Sender::default(),
-            alarm: Mutex::default(),
-            is_stuck: false.into(),
-            found_slow: Mutex::default(),
-            freshness: Mutex::default(),
-            transferred_term: AtomicU64::default(),
-        }))
+        });
+        Ok((Arc::new(group), raft))
     }
 }
 

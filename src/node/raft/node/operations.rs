@@ -166,7 +166,7 @@ impl Node {
     }
 
     pub fn membership_leader(&self) -> Option<NodeId> {
-        self.inner.groups.membership.group.leader()
+        self.inner.groups.membership.group.raft_leader()
     }
 
     /// Sets [`NodeReport::server_alarms`](crate::NodeReport::server_alarms), so that every node can

@@ -13,7 +13,7 @@ use crate::{
         error::LeaderError,
         voters::{ChangeFailure, ChangeGroup, GetApplied},
     },
-    liveness::detector::{Ping, Pong},
+    liveness::messages::{Ping, Pong},
     membership::{
         bootstrap::{FormCluster, FreshNode, Probe},
         discard::GetHeader,

@@ -198,9 +198,7 @@ impl Node {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         for group in self.inner.groups.all() {
-            if let Err(error) = group.raft.try_shutdown().await {
-                tracing::warn!(shard = %group.name(), %error, "a group did not stop cleanly");
-            }
+            group.shutdown().await;
         }
         self.inner.inbound.lock().abort_all();
 
@@ -229,7 +227,7 @@ impl Node {
         let me = self.inner.identity.node;
         let mut waiting = Vec::new();
         for group in groups.all() {
-            if group.leader() != Some(me) {
+            if group.raft_leader() != Some(me) {
                 continue;
             }
 

@@ -22,7 +22,7 @@ use crate::{
         read_index::FollowerVote,
         voters::{ChangeFailure, ChangeGroup, GetApplied, GroupChange},
     },
-    liveness::detector::{Fitness, Leads, Ping, Pong},
+    liveness::messages::{Fitness, Leads, Ping, Pong},
     membership::{
         bootstrap::{Bootstrap, FormCluster, Probe},
         discard::{self, GetHeader},
@@ -111,7 +111,7 @@ impl PeerService {
 
         groups.liveness.note_ping(from);
         let leads = groups.led().collect();
-        let neighbours = groups.liveness.neighbours();
+        let neighbours = groups.liveness.peers().neighbours();
         let is_in_reserve = groups.disk.is_in_reserve();
         Pong { leads, progress, neighbours, fitness: groups.fitness(), is_in_reserve, padding }
     }
@@ -199,9 +199,7 @@ impl Started {
             }),
             TransferLeader::KIND => request.answer(move |request: TransferLeader| async move {
                 let TransferLeader { group, rpc } = request;
-                let group = self.group(group)?;
-                group.note_transfer(rpc.from_leader());
-                group.raft.handle_transfer_leader(rpc).await.map_err(|error| chain(&error))
+                self.group(group)?.transfer_leader(rpc).await
             }),
             InstallSnapshot::KIND => request.answer(move |request: InstallSnapshot| async move {
                 let InstallSnapshot { group, vote, needed } = request;

@@ -116,7 +116,7 @@ async fn try_replace_state(group: &Group) -> Result<(), BoxError> {
 fn sources(group: &Group) -> Vec<NodeId> {
     let members = group.members().all;
     let leader = group.live_leader();
-    let mut paths = Vec::from_iter(group.liveness.paths());
+    let mut paths = Vec::from_iter(group.liveness.peers().paths());
     paths.sort_by_key(|(node, path)| {
         (Some(*node) != leader, !members.contains(node), path.round_trip)
     });
@@ -219,12 +219,12 @@ async fn purged_beyond(group: &Group, applied: Option<LogId>) {
 /// probably cut off itself, and the transfer can continue afterwards.
 async fn source_lost(group: &Group, source: NodeId) {
     let began = Instant::now();
-    let is_alive = |node| node != group.me && group.liveness.is_alive(node);
+    let is_alive = |node| node != group.me && group.liveness.peers().is_alive(node);
     loop {
         // A new replica knows no members yet.
         let mut members = group.members().all.into_iter().chain(group.live_leader());
         let can_switch = !is_alive(source) && members.any(is_alive);
-        let silence = group.liveness.silent_for(source);
+        let silence = group.liveness.peers().silent_for(source);
         let transfer_time = began.elapsed().saturating_sub(silence);
         if can_switch && silence > transfer_time.max(group.outage_after()) {
             return;

@@ -35,13 +35,13 @@ pub(crate) fn check(groups: &Groups, shard: ShardId, command: &Command) -> Resul
     let is_own_disk_full = groups.disk.is_in_reserve();
     let is_full = |voter: &&NodeId| match **voter {
         voter if voter == groups.me => is_own_disk_full,
-        voter => groups.liveness.is_in_reserve(voter),
+        voter => groups.liveness.peers().is_in_reserve(voter),
     };
     let Some(full) = voters.iter().find(is_full) else { return Ok(()) };
 
     let can_store = |voter: &&NodeId| match **voter {
         voter if voter == groups.me => !is_own_disk_full && groups.fitness().is_healthy(),
-        voter => groups.liveness.can_store(voter),
+        voter => groups.liveness.peers().can_store(voter),
     };
     if 2 * voters.iter().filter(can_store).count() > voters.len() {
         return Ok(());

@@ -286,8 +286,10 @@ impl Proposer {
     fn in_flight_max(&self) -> usize {
         let metrics = self.raft.metrics();
         let voters = Arc::clone(&metrics.borrow_watched().membership_config);
-        let round_trip =
-            self.liveness.round_trip_among(voters.voter_ids(), |round_trip| round_trip.least);
+        let round_trip = self
+            .liveness
+            .peers()
+            .round_trip_among(voters.voter_ids(), |round_trip| round_trip.least);
 
         let more = round_trip.as_micros() / ENTRY_EVERY.as_micros();
         usize::try_from(more)

@@ -173,7 +173,7 @@ impl Growth {
         // Moving users needs only the two shards, but beginning or finishing a split needs the
         // membership group.
         let is_moving_users = running.is_some_and(|running| running.percent < 100);
-        let has_no_leader = !is_moving_users && self.groups.membership.leader().is_none();
+        let has_no_leader = !is_moving_users && self.groups.membership.routing_leader().is_none();
         let obstacle = match obstacle {
             None if has_no_leader => Some(Obstacle::NoMembershipLeader),
             obstacle => obstacle,
@@ -227,8 +227,9 @@ impl Growth {
 
         // All members must have been up for the whole delay, so a restart of any member starts the
         // delay again.
-        let up_for =
-            |node| if node == *me { Some(started.elapsed()) } else { liveness.alive_for(node) };
+        let up_for = |node| {
+            if node == *me { Some(started.elapsed()) } else { liveness.peers().alive_for(node) }
+        };
         let all_up_for = state.active().map(up_for).min().flatten().unwrap_or_default();
         Some(Duration::from_millis(liveness.timing.split_after_ms).saturating_sub(all_up_for))
     }

@@ -160,7 +160,7 @@ pub(crate) fn of(groups: &Groups, identity: &Identity, wal: WalStats) -> NodeSta
             program: known.info.as_ref().map(|info| info.program.clone()),
             versions: state.versions_of(*id),
             is_alive,
-            alive_for: groups.liveness.alive_for(*id),
+            alive_for: groups.liveness.peers().alive_for(*id),
             has_wrong_clock: groups.clock.is_wrong(*id),
             is_lost: lost.contains(id),
             is_paused: state.paused.contains(id),
@@ -230,22 +230,21 @@ fn membership(group: &Group) -> MembershipStatus {
 }
 
 fn shard_status(shard: &Shard) -> ShardStatus {
-    let metrics = shard.group.raft_metrics();
+    let raft = shard.group.raft_view();
     let index = |log_id: Option<LogId>| LogIndex(log_id.map_or(0, |log_id| log_id.index));
-    let known = &metrics.membership_config;
     ShardStatus {
         shard: shard.id(),
-        leader: metrics.current_leader,
-        term: metrics.current_term,
-        last_log: LogIndex(metrics.last_log_index.unwrap_or(0)),
-        committed: index(metrics.local_committed),
-        applied: index(metrics.last_applied),
-        purged: index(metrics.purged),
-        voters: known.voter_ids().collect(),
-        learners: known.membership().non_write_voter_ids().collect(),
+        leader: raft.leader,
+        term: raft.term,
+        last_log: LogIndex(raft.last_log.unwrap_or(0)),
+        committed: index(raft.committed),
+        applied: index(raft.applied),
+        purged: index(raft.purged),
+        voters: raft.voters().collect(),
+        learners: raft.members.membership().non_write_voter_ids().collect(),
         in_contact: is_in_contact(&shard.group),
         is_stuck: shard.group.is_stuck.load(Ordering::Relaxed),
         queued: shard.batcher.queued(),
-        followers: reports::followers(&metrics),
+        followers: reports::followers(&shard.group),
     }
 }

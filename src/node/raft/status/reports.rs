@@ -12,7 +12,6 @@ use std::{
 use oncekey_state_machine::NetCount;
 use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
-use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
@@ -22,9 +21,9 @@ use crate::{
     environment::{Clock, cluster_clock::ClusterClock},
     failover::alarm::GroupAlarm,
     group::{monitor, raft_group::Group},
-    liveness::detector::{Liveness, PeerPath},
+    liveness::{detector::Liveness, peer_table::PeerPath},
     membership::groups::Groups,
-    replication::types::{LogId, TypeConfig},
+    replication::types::LogId,
     shard::handle::Shard,
     transport::pool::PeerPool,
 };
@@ -197,8 +196,8 @@ impl Reporter {
             is_being_restored: self.groups.metas.status().is_being_restored,
             shards,
             shared_settings: self.shared_settings.lock().clone(),
-            paths: self.groups.liveness.paths(),
-            unreachable: self.groups.liveness.unreachable(),
+            paths: self.groups.liveness.peers().paths(),
+            unreachable: self.groups.liveness.peers().unreachable(),
             group_alarms: group_alarms(&self.groups),
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
@@ -233,33 +232,31 @@ impl Reporter {
 
     /// Returns `None` if this node is neither a voter nor a learner of `shard`.
     fn shard_report(&self, shard: &Shard) -> Option<ShardReport> {
-        let metrics = shard.group.raft_metrics();
-        if !shard.group.has_voter(metrics.id) && !self.groups.hosts(&shard.group) {
+        let raft = shard.group.raft_view();
+        if !raft.has_voter(raft.me) && !self.groups.hosts(&shard.group) {
             return None;
         }
 
-        let last_log = metrics.last_log_index.unwrap_or(0);
+        let last_log = raft.last_log.unwrap_or(0);
         let lag = |(node, matched): (NodeId, LogIndex)| (node, last_log.saturating_sub(matched.0));
-        let is_leader = metrics.current_leader == Some(metrics.id);
         let is_intact = !shard.group.integrity.is_damaged();
         let ownership = self.groups.metas.ownership(shard.id());
         Some(ShardReport {
             shard: shard.id(),
             last_log: LogIndex(last_log),
-            applied: LogIndex(metrics.last_applied.map_or(0, |log_id| log_id.index)),
+            applied: LogIndex(raft.applied_index()),
             owned: ownership.map_or(HashRange::EMPTY, |ownership| ownership.owned),
             count: self.groups.metas.count(shard.id()).filter(|_| is_intact),
-            lags: is_leader.then(|| followers(&metrics).into_iter().map(lag).collect()),
+            lags: raft.is_elected().then(|| followers(&shard.group).into_iter().map(lag).collect()),
         })
     }
 }
 
 /// The last entry that each other replica has, if this node leads.
-pub(crate) fn followers(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<NodeId, LogIndex> {
-    let replicas = metrics.replication.iter().flatten();
-    let others = replicas.filter(|(node, _)| **node != metrics.id);
-    let index = |matched: &Option<LogId>| LogIndex(matched.map_or(0, |log_id| log_id.index));
-    others.map(|(node, matched)| (*node, index(matched))).collect()
+pub(crate) fn followers(group: &Group) -> BTreeMap<NodeId, LogIndex> {
+    let others = group.matched().into_iter().filter(|(node, _)| *node != group.me);
+    let index = |matched: Option<LogId>| LogIndex(matched.map_or(0, |log_id| log_id.index));
+    others.map(|(node, matched)| (node, index(matched))).collect()
 }
 
 /// The last reports of the other nodes.
@@ -276,7 +273,7 @@ impl Reports {
         let reports = self.0.lock();
         let seen = pool.others().into_keys().map(|node| {
             let report = reports.get(&node).map(|(at, report)| (report.clone(), at.elapsed()));
-            (node, NodeHealth { alive: liveness.is_alive(node), report })
+            (node, NodeHealth { alive: liveness.peers().is_alive(node), report })
         });
         seen.collect()
     }

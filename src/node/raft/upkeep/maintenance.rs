@@ -169,7 +169,7 @@ impl MovedUsers {
 /// whenever it applies an entry. An idle shard applies none, so we propose an empty entry if
 /// expired records are left.
 async fn delete_expired(groups: &Groups) {
-    let led = groups.shards.iter().filter(|shard| shard.group.leader() == Some(groups.me));
+    let led = groups.shards.iter().filter(|shard| shard.group.raft_leader() == Some(groups.me));
     // Failures and timeouts are ignored, because the next round tries again.
     let batches = led.map(|shard| async move {
         if shard.has_expired().await {

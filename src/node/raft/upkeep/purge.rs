@@ -25,7 +25,6 @@ use oncekey_storage::{
     wal::{RECENT_SEGMENTS, Wal, WalStats},
 };
 use oncekey_types::ShardId;
-use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::{
@@ -187,23 +186,21 @@ fn last_unneeded(group: &Group) -> Option<u64> {
 
 /// The last entry of the last checkpoint.
 fn durable(group: &Group) -> Option<u64> {
-    group.raft.metrics().borrow_watched().snapshot.map(|log_id| log_id.index)
+    group.raft_view().checkpointed.map(|log_id| log_id.index)
 }
 
 /// Purges the log of `group` up to `last`, as far as its state is durable. If more of these entries
 /// are applied, it requests a checkpoint, so that the next round can purge them.
 async fn purge(group: &Group, last: Option<u64>) {
     let durable = durable(group);
-    // `maintenance` reports groups that have stopped, so errors are ignored.
     if durable < last.min(group.applied().map(|applied| applied.index)) {
-        let _ = group.raft.trigger().snapshot().await;
+        group.request_checkpoint().await;
     }
 
     if let Some(last) = last.min(durable)
         && group.log.purged().is_none_or(|purged| purged.index < last)
     {
-        group.followers.note_purge(last);
-        let _ = group.raft.trigger().purge_log(last).await;
+        group.request_purge(last).await;
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) async fn run(groups: Arc<Groups>) {
 
         let shards: Vec<_> = groups.shards.iter().cloned().collect();
         for shard in shards {
-            let is_leader = shard.group.leader() == Some(groups.me);
+            let is_leader = shard.group.raft_leader() == Some(groups.me);
             if is_leader
                 && shard.is_sweep_due().await
                 && let Err(error) = sweep(&shard).await

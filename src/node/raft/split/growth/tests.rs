@@ -9,7 +9,7 @@ use crate::{
         placement::Placement,
         state::{Cluster, MemberRecord, apply},
     },
-    liveness::detector::PeerPath,
+    liveness::peer_table::PeerPath,
     status::reports::{GroupAlarmReport, ShardReport},
 };
 
