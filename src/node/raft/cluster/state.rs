@@ -432,6 +432,12 @@ impl ClusterState {
         self.voting_regions.iter().take_while(|region| *region != self.region(node)).count()
     }
 
+    /// Whether `node` has a replica of `group`, now or after the current move. Also true if the
+    /// group has no placement.
+    pub(crate) fn places(&self, group: ShardId, node: NodeId) -> bool {
+        self.shards.get(&group).is_none_or(|placement| placement.includes(node))
+    }
+
     /// Whether voting regions are set, and the region of `node` is not among them.
     pub(crate) fn is_outside(&self, node: NodeId) -> bool {
         !self.voting_regions.is_empty() && self.rank(node) == self.voting_regions.len()

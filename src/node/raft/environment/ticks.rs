@@ -20,7 +20,11 @@ pub(crate) struct Ticks {
 
 impl Ticks {
     pub(crate) fn starting_now() -> Self {
-        Self { origin: Instant::now() }
+        Self::starting_at(Instant::now())
+    }
+
+    pub(crate) fn starting_at(origin: Instant) -> Self {
+        Self { origin }
     }
 
     /// A timer that ticks at once, and then whenever work with this `period` is due. It does not
@@ -34,7 +38,11 @@ impl Ticks {
     /// The next instant at which work with this `period` is due. It is later than now, by at most
     /// one period.
     pub(crate) fn next(self, period: Duration) -> Instant {
-        let now = Instant::now();
+        self.next_after(Instant::now(), period)
+    }
+
+    /// Like [`Self::next`], for a caller that must not read the clock.
+    pub(crate) fn next_after(self, now: Instant, period: Duration) -> Instant {
         let since_last = (now - self.origin).as_nanos() % period.as_nanos();
         now + period - Duration::from_nanos(u64::try_from(since_last).unwrap_or(0))
     }

@@ -1,11 +1,6 @@
 //! Alarms: what can keep a node from serving a group although its process runs and answers pings.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
-
-use crate::replication::backlog::WorkStatus;
 
 /// A partial failure that a node has noticed. While it lasts, the node does not report that it
 /// leads the group, so the other voters elect another leader if they can. The exceptions are
@@ -78,53 +73,6 @@ impl GroupAlarm {
     /// Whether a leader with this alarm steps down. When replicas disagree, no other leader would
     /// do better, and the voter that can break the tie needs a leader to catch up with.
     pub(crate) fn deposes_leader(&self) -> bool {
-        *self != Self::ReplicasDisagree
-    }
-}
-
-/// The most that one check adds to a [`Stall`]. If more time has passed since the previous check,
-/// the whole process was paused, which says nothing about the disk or the other nodes.
-const GAP_MAX: Duration = Duration::from_millis(100);
-
-/// Measures for how long work has waited without progress.
-#[derive(Default)]
-pub(crate) struct Stall {
-    progress: u64,
-    checked: Option<Instant>,
-    lasted: Duration,
-}
-
-impl Stall {
-    /// Takes the current status of the `work`, and returns for how long it has been stalled.
-    pub(crate) fn check(&mut self, work: WorkStatus) -> Duration {
-        let is_stalled = work.is_waiting && work.progress == self.progress;
-        self.lasted = match self.checked {
-            Some(checked) if is_stalled => self.lasted + checked.elapsed().min(GAP_MAX),
-            Some(_) | None => Duration::ZERO,
-        };
-        self.progress = work.progress;
-        self.checked = Some(Instant::now());
-        self.lasted
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::advance;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_waiting_without_progress_counts_and_a_pause_of_the_process_hardly_does() {
-        let mut stall = Stall::default();
-        let mut after = async |ms, is_waiting, progress| {
-            advance(Duration::from_millis(ms)).await;
-            stall.check(WorkStatus { is_waiting, progress }).as_millis()
-        };
-        assert_eq!(after(50, false, 0).await, 0);
-        assert_eq!(after(50, true, 0).await, 50);
-        assert_eq!(after(60_000, true, 0).await, 150);
-        assert_eq!(after(50, true, 1).await, 0);
-        assert_eq!(after(50, false, 1).await, 0);
+        !matches!(self, Self::ReplicasDisagree | Self::NoRoom)
     }
 }

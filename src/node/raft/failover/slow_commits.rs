@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{failover::alarm::Stall, replication::backlog::WorkStatus};
+use crate::{
+    failover::{stall::Stall, view::View},
+    liveness::messages::Fitness,
+    replication::{backlog::WorkStatus, types::is_quorum},
+};
 
 /// How long a slow leader stays on standby. If it is still slow afterwards, clients notice that for
 /// some seconds.
@@ -20,8 +24,63 @@ const LATE_MAX: Duration = Duration::from_secs(1);
 /// A leader is slow when its [`SlowCommits::score`] reaches this.
 const SCORE_MAX: Duration = Duration::from_secs(5);
 
+/// Whether this node stands by because it was too slow as the leader of one group.
+#[derive(Default)]
+pub(super) struct Slowness {
+    commits: SlowCommits,
+    /// When the node was last found too slow.
+    found: Option<Instant>,
+}
+
+impl Slowness {
+    pub(super) fn is_standing_by(&self, now: Instant) -> bool {
+        self.found.is_some_and(|at| now - at < STANDBY_AFTER_SLOWNESS)
+    }
+
+    /// Ends the standby if a node with a lower id stands by as well, and returns whether it has.
+    /// Two nodes may have gone on standby before either heard of the other.
+    pub(super) fn yield_to_other(&mut self, view: &View) -> bool {
+        let has_precedence = view.peers.lowest_slow_node().is_some_and(|node| node < view.raft.me);
+        let yields = has_precedence && self.is_standing_by(view.now());
+        if yields {
+            self.found = None;
+        }
+        yields
+    }
+
+    /// Forgets the measurement, on a tick at which this node does not lead.
+    pub(super) fn reset(&mut self) {
+        self.commits = SlowCommits::default();
+    }
+
+    /// Times the entries of this leader. Begins a standby if they are slow and the other voters can
+    /// do without this one, and returns whether it has.
+    ///
+    /// Only one node stands by at a time. Otherwise an overload, which makes all nodes slow, could
+    /// leave one of them with every shard.
+    pub(super) fn check(&mut self, view: &View) -> bool {
+        let View { raft, peers, .. } = view;
+        if self.is_standing_by(view.now()) || peers.lowest_slow_node().is_some() {
+            self.reset();
+            return false;
+        }
+
+        let applied = raft.applied.map(|applied| applied.index);
+        let round_trip = peers.round_trip_among(raft.voters(), |round_trip| round_trip.least);
+        let is_slow = self.commits.is_slow(view.now(), raft.last_log, applied, round_trip);
+
+        let is_fit = |voter| voter != raft.me && peers.fitness(voter) == Some(Fitness::Leader);
+        let stands_by = is_slow && is_quorum(is_fit, raft.voter_sets());
+        if stands_by {
+            self.found = Some(view.now());
+        }
+        stands_by
+    }
+}
+
 /// Times one entry after another, from the log until it is applied.
-pub(crate) struct SlowCommits {
+#[derive(Default)]
+struct SlowCommits {
     /// The index of the entry that is being timed.
     watched: Option<u64>,
     wait: Stall,
@@ -29,19 +88,15 @@ pub(crate) struct SlowCommits {
     /// shrinks by one. So it grows if entries are late for more than a third of the time. It stands
     /// still once an entry is later than [`LATE_MAX`].
     score: Duration,
-    checked: Instant,
+    checked: Option<Instant>,
 }
 
 impl SlowCommits {
-    pub(crate) fn new() -> Self {
-        let checked = Instant::now();
-        Self { watched: None, wait: Stall::default(), score: Duration::ZERO, checked }
-    }
-
     /// Takes the indexes of the `last` and of the last `applied` entry, and returns whether the
     /// leader is slow.
-    pub(crate) fn is_slow(
+    fn is_slow(
         &mut self,
+        now: Instant,
         last: Option<u64>,
         applied: Option<u64>,
         round_trip: Duration,
@@ -51,9 +106,9 @@ impl SlowCommits {
             self.watched = last;
         }
 
-        let waited = self.wait.check(WorkStatus { is_waiting, progress: 0 });
+        let waited = self.wait.check(now, WorkStatus { is_waiting, progress: 0 });
         let late_by = waited.saturating_sub(LATE_AFTER + 4 * round_trip);
-        let passed = std::mem::replace(&mut self.checked, Instant::now()).elapsed();
+        let passed = now - self.checked.replace(now).unwrap_or(now);
         if late_by.is_zero() {
             self.score = self.score.saturating_sub(passed);
         } else if late_by <= LATE_MAX {
@@ -67,36 +122,35 @@ impl SlowCommits {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
-
     use super::*;
 
     /// The number of the entry at which a leader is found slow, if its entries take these times.
-    async fn slow_at(took_ms: &[u64], round_trip_ms: u64) -> Option<u64> {
+    fn slow_at(took_ms: &[u64], round_trip_ms: u64) -> Option<u64> {
         let round_trip = Duration::from_millis(round_trip_ms);
-        let mut commits = SlowCommits::new();
+        let mut commits = SlowCommits::default();
+        let mut now = Instant::now();
         for (index, took_ms) in (1..).zip(took_ms) {
             for _ in 0..took_ms / 50 {
-                if commits.is_slow(Some(index), Some(index - 1), round_trip) {
+                if commits.is_slow(now, Some(index), Some(index - 1), round_trip) {
                     return Some(index);
                 }
-                advance(Duration::from_millis(50)).await;
+                now += Duration::from_millis(50);
             }
         }
         None
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_leader_is_slow_if_its_entries_keep_being_late() {
-        assert_eq!(slow_at(&[2000; 9], 0).await, Some(4));
-        assert_eq!(slow_at(&[1000; 20], 0).await, Some(13));
-        assert_eq!(slow_at(&[4000; 9], 0).await, Some(4));
+    #[test]
+    fn a_leader_is_slow_if_its_entries_keep_being_late() {
+        assert_eq!(slow_at(&[2000; 9], 0), Some(4));
+        assert_eq!(slow_at(&[1000; 20], 0), Some(13));
+        assert_eq!(slow_at(&[4000; 9], 0), Some(4));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn neither_distance_nor_a_stall_now_and_then_makes_a_leader_slow() {
-        assert_eq!(slow_at(&[1500; 100], 300).await, None);
-        assert_eq!(slow_at(&[60_000], 0).await, None);
-        assert_eq!(slow_at(&[&[2000][..], &[100; 30]].concat().repeat(20), 0).await, None);
+    #[test]
+    fn neither_distance_nor_a_stall_now_and_then_makes_a_leader_slow() {
+        assert_eq!(slow_at(&[1500; 100], 300), None);
+        assert_eq!(slow_at(&[60_000], 0), None);
+        assert_eq!(slow_at(&[&[2000][..], &[100; 30]].concat().repeat(20), 0), None);
     }
 }

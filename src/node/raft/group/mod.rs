@@ -1,6 +1,6 @@
 //! One Raft group: its openraft instance, its requests from other nodes, and its voters.
 
-mod elections;
+mod campaign;
 pub(crate) mod error;
 pub(crate) mod monitor;
 pub(crate) mod raft_group;

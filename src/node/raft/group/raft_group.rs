@@ -5,10 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,7 +14,6 @@ use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     async_runtime::{Instant as _, WatchReceiver},
     errors::Fatal,
-    metrics::RaftMetrics,
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -28,9 +24,18 @@ use crate::{
         state::{ClusterState, group_name},
     },
     environment::{Blocking, fault::chain, poll::poll_once},
-    failover::{alarm::GroupAlarm, slow_commits::STANDBY_AFTER_SLOWNESS, view::RaftView},
+    failover::{
+        alarm::GroupAlarm,
+        destination::Destination,
+        freshness::{Freshness, Sender},
+        machine::Failover,
+        view::{self, RaftView, View},
+    },
     group::replica::Replica,
-    liveness::{detector::Liveness, messages::ReadPoint},
+    liveness::{
+        detector::Liveness,
+        messages::{Fitness, ReadPoint},
+    },
     replication::{
         applier::ApplyThread,
         comparison::{ChecksumAt, Comparison},
@@ -42,15 +47,11 @@ use crate::{
         records::read_header,
         staging_space::StagingSpace,
         state_machine::Raft,
-        types::{EntryResult, LogId, Proposal, SnapshotMeta, TypeConfig, Vote, is_quorum},
+        types::{EntryResult, LogId, Proposal, SnapshotMeta, TypeConfig, Vote},
     },
     transport::pool::PeerPool,
 };
 
-/// Time without a live leader after which the requests of a group fail at once. A few round trips
-/// are added to it. It is longer than an election, and than the interval between the heartbeats of
-/// an idle leader.
-const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 /// How long a comparison waits for voters that are behind.
 const COMPARISON_MAX: Duration = Duration::from_secs(20);
 
@@ -69,31 +70,17 @@ pub(crate) struct Group {
     pub(crate) integrity: Arc<Integrity>,
     pub(crate) blocking: Blocking,
     pub(crate) replica: Replica,
-    /// [`ReadPoint::replicated`], as a leader has last reported it.
-    pub(crate) replicated: Mutex<Option<u64>>,
     pub(crate) metrics: Arc<ShardMetrics>,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) followers: Arc<Followers>,
     /// The state of the membership on this node.
     pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
-    /// The leader that this replica follows, and when that node last said that it leads.
-    pub(crate) leader_contact: Mutex<Option<(NodeId, Instant)>>,
-    /// When this replica last stopped accepting entries, so that another voter can be elected.
-    pub(crate) log_held_since: Mutex<Option<Instant>>,
-    /// Counts the vote requests that were passed to openraft, so that a campaign notices a rival at
-    /// once. openraft's metrics show a vote only when it is on disk.
-    pub(crate) vote_requests: AtomicU64,
-    /// Where requests go. The `monitor` updates this field, `alarm` and `is_stuck`.
+    /// Nothing else is locked or awaited under this lock, so take a view first.
+    pub(super) failover: Mutex<Failover>,
+    pub(super) freshness: Mutex<Freshness>,
+    /// Where requests go, as `failover` has last decided.
     pub(crate) destination: watch::Sender<Destination>,
-    pub(crate) alarm: Mutex<Option<GroupAlarm>>,
-    /// Whether entries have waited for seconds, and none was committed.
-    pub(crate) is_stuck: AtomicBool,
-    /// When the `monitor` has last found this node too slow as the leader.
-    pub(crate) found_slow: Mutex<Option<Instant>>,
-    pub(crate) freshness: Mutex<Freshness>,
-    /// The last term whose leader has transferred leadership to another node.
-    pub(crate) transferred_term: AtomicU64,
 }
 
 /// What a [`Group`] is made of.
@@ -113,64 +100,6 @@ pub(crate) struct GroupParts {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) followers: Arc<Followers>,
     pub(crate) cluster: watch::Receiver<Arc<ClusterState>>,
-}
-
-/// Where the requests of a group go.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Destination {
-    /// This node has just started.
-    #[default]
-    Unknown,
-    /// The last live leader. It may have been lost a moment ago.
-    Leader(NodeId),
-    /// There has been no live leader for longer than an election takes, or the replicas disagree.
-    Outage,
-}
-
-impl Destination {
-    pub(crate) fn leader(self) -> Option<NodeId> {
-        match self {
-            Self::Leader(leader) => Some(leader),
-            Self::Unknown | Self::Outage => None,
-        }
-    }
-}
-
-/// An upper bound on how stale this replica is.
-///
-/// In its replies to pings, the leader sends a *read point*: a log index, and a time at which that
-/// index covered every acknowledged write. Once this replica has applied the index, it is known to
-/// be current as of that time.
-#[derive(Default)]
-pub(crate) struct Freshness {
-    /// The state reflects all requests that were answered before this time.
-    current_at: Option<Instant>,
-    /// The pending read point: a log index, and the time that becomes `current_at` when that entry
-    /// is applied.
-    next: Option<(u64, Instant)>,
-    /// When a leader on another node last had a quorum. A node without a replica knows only this.
-    quorum_at: Option<Instant>,
-}
-
-impl Freshness {
-    /// Notes that the state reflects all requests that were answered before `at`, once it has the
-    /// entry `index`.
-    fn note(&mut self, index: u64, at: Instant, applied: u64) {
-        self.applied(applied);
-        // Keep the pending read point until its entry is applied. A follower of a busy shard is
-        // always a little behind, so if each new read point replaced the pending one, the follower
-        // would never reach any.
-        if self.next.is_none() {
-            self.next = Some((index, at));
-        }
-        self.applied(applied);
-    }
-
-    fn applied(&mut self, index: u64) {
-        if let Some((_, at)) = self.next.take_if(|(needed, _)| *needed <= index) {
-            self.current_at = self.current_at.max(Some(at));
-        }
-    }
 }
 
 /// The members of a group as this replica knows them.
@@ -197,20 +126,13 @@ impl Group {
             integrity: parts.integrity,
             blocking: parts.blocking,
             metrics: parts.metrics,
+            failover: Mutex::new(Failover::new(parts.pool.ticks)),
             pool: parts.pool,
             liveness: parts.liveness,
             followers: parts.followers,
             cluster: parts.cluster,
             destination: watch::Sender::default(),
             freshness: Mutex::default(),
-            replicated: Mutex::default(),
-            leader_contact: Mutex::default(),
-            log_held_since: Mutex::default(),
-            vote_requests: AtomicU64::default(),
-            alarm: Mutex::default(),
-            is_stuck: false.into(),
-            found_slow: Mutex::default(),
-            transferred_term: AtomicU64::default(),
         }
     }
 
@@ -224,26 +146,16 @@ impl Group {
         self.raft.metrics().borrow_watched().current_leader
     }
 
-    /// Whether this node leads the group and can serve it.
+    /// See [`Failover::leads`].
     pub(crate) fn leads(&self) -> bool {
-        self.raft_leader() == Some(self.me)
-            && !self.has_transferred_leadership()
-            && !self.alarm.lock().as_ref().is_some_and(GroupAlarm::deposes_leader)
+        let raft = self.raft_view();
+        self.failover.lock().leads(&raft)
     }
 
-    /// The node that leads and can serve, as far as this node knows. Another node's claim to lead
-    /// counts only if this replica follows no live leader, because a deposed leader may still make
-    /// that claim.
+    /// See [`Failover::live_leader`].
     pub(crate) fn live_leader(&self) -> Option<NodeId> {
-        if self.leads() {
-            return Some(self.me);
-        }
-        self.followed_leader().or_else(|| self.liveness.peers().leader_of(self.id))
-    }
-
-    /// The other node that this replica follows, if that is alive and says that it leads.
-    pub(crate) fn followed_leader(&self) -> Option<NodeId> {
-        self.raft_leader().filter(|leader| self.has_contact_with(*leader))
+        let view = self.view();
+        self.failover.lock().live_leader(&view)
     }
 
     /// The node to which requests go, also on a node without a replica.
@@ -272,34 +184,22 @@ impl Group {
     }
 
     pub(crate) fn alarm(&self) -> Option<GroupAlarm> {
-        self.alarm.lock().clone()
+        self.failover.lock().alarm().cloned()
     }
 
-    /// See [`ClusterState::rank`].
-    pub(crate) fn rank(&self, node: NodeId) -> usize {
-        self.cluster.borrow().rank(node)
+    /// See [`Failover::is_stuck`].
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.failover.lock().is_stuck()
     }
 
-    /// How long a healthy node may pause.
-    pub(crate) fn node_timeout(&self) -> Duration {
-        Duration::from_millis(self.liveness.timing.node_timeout_ms)
+    /// See [`Failover::fitness`].
+    pub(crate) fn fitness(&self, now: Instant) -> Fitness {
+        self.failover.lock().fitness(now)
     }
 
-    /// [`OUTAGE_AFTER`], plus time for the distance between the nodes.
+    /// Time without a live leader after which the group's requests fail at once.
     pub(crate) fn outage_after(&self) -> Duration {
-        OUTAGE_AFTER + 10 * self.liveness.round_trip()
-    }
-
-    /// Whether this node and the voters that pass `test` are a quorum. During a change of voters,
-    /// that is a majority of both the old and the new ones.
-    pub(crate) fn has_quorum(&self, test: impl Fn(NodeId) -> bool) -> bool {
-        let known = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
-        is_quorum(|voter| voter == self.me || test(voter), known.membership().get_joint_config())
-    }
-
-    /// Whether this node was recently found too slow to lead this group.
-    pub(crate) fn was_slow(&self) -> bool {
-        self.found_slow.lock().is_some_and(|at| at.elapsed() < STANDBY_AFTER_SLOWNESS)
+        view::outage_after(self.liveness.round_trip())
     }
 
     /// Compares a recent checksum of this replica with those of the voters, and updates its
@@ -318,8 +218,8 @@ impl Group {
         }
     }
 
-    pub(super) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
-        self.raft.metrics().borrow_watched().clone()
+    pub(super) fn view(&self) -> View {
+        View { group: self.id, raft: self.raft_view(), peers: self.liveness.peers() }
     }
 
     pub(crate) fn raft_view(&self) -> RaftView {
@@ -381,24 +281,18 @@ impl Group {
     }
 
     pub(crate) fn has_voter(&self, node: NodeId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.voter_ids().any(|voter| voter == node)
+        self.raft_view().has_voter(node)
     }
 
     /// Whether the membership places a replica on this node, now or after the current move. Also
     /// true if it has no placement for this group.
     pub(crate) fn is_placed_here(&self) -> bool {
-        let cluster = self.cluster.borrow();
-        cluster.shards.get(&self.id).is_none_or(|placement| placement.includes(self.me))
+        self.cluster.borrow().places(self.id, self.me)
     }
 
     /// Whether this node is a voter or a learner, as far as it knows.
     pub(crate) fn is_member(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let is_listed =
-            metrics.borrow_watched().membership_config.membership().get_node(&self.me).is_some();
-        is_listed && !self.replica.is_discarded()
+        self.raft_view().is_listed() && !self.replica.is_discarded()
     }
 
     /// Whether this replica has applied the entry that made it a member. Until then, it might
@@ -500,20 +394,12 @@ impl Group {
         &self.raft
     }
 
-    /// Transfers leadership to `to`, which campaigns when it has the whole log.
-    ///
-    /// From now on openraft accepts no writes in this term, even if `to` never campaigns. Normally
-    /// openraft's election timer would end that state, but we have turned it off. So this node
-    /// stops reporting that it leads, which lets any voter campaign.
+    /// Transfers leadership to `to`, which campaigns when it has the whole log. This node stops
+    /// leading even if `to` never does; see [`Failover::on_transfer`].
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), Fatal<TypeConfig>> {
-        self.transferred_term.store(self.raft_view().term, Ordering::Relaxed);
+        let term = self.raft_view().term;
+        self.failover.lock().on_transfer(term);
         self.raft.trigger().transfer_leader(to).await
-    }
-
-    /// Whether the leader of the current term has transferred leadership to another node.
-    pub(crate) fn has_transferred_leadership(&self) -> bool {
-        let term = self.raft.metrics().borrow_watched().current_term;
-        term == self.transferred_term.load(Ordering::Relaxed)
     }
 
     /// The [`ReadPoint`] of this leader: the last entry that it has applied, and how long ago a
@@ -527,6 +413,7 @@ impl Group {
             return None;
         }
 
+        let is_stuck = self.is_stuck();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let applied = metrics.last_applied.filter(|applied| {
@@ -542,7 +429,6 @@ impl Group {
         };
         let ago_ms = u64::try_from(ago.as_millis()).ok()?;
 
-        let is_stuck = self.is_stuck.load(Ordering::Relaxed);
         let matched = metrics.replication.iter().flatten().map(|(_, matched)| *matched);
         let replicated = matched.min().flatten().map(|matched| matched.index);
         let log_time = self.log_clock.now();
@@ -551,99 +437,52 @@ impl Group {
 
     /// The last entry that every voter and learner is known to have.
     pub(crate) fn replicated(&self) -> Option<u64> {
-        self.read_point().map_or_else(|| *self.replicated.lock(), |point| point.replicated)
+        self.read_point()
+            .map_or_else(|| self.freshness.lock().replicated(), |point| point.replicated)
+    }
+
+    /// Notes that `node` has said that it leads this group, in its reply to a ping that was sent at
+    /// `asked`.
+    pub(crate) fn note_leader(&self, node: NodeId, point: Option<ReadPoint>, asked: Instant) {
+        if let Some(point) = point {
+            let gets_requests = self.routing_leader() == Some(node);
+            let sender = if gets_requests { Sender::RoutingLeader } else { Sender::OtherLeader };
+            self.freshness.lock().note_quorum(point, asked, sender);
+        }
+
+        if self.raft_leader() != Some(node) {
+            return;
+        }
+        self.failover.lock().on_leader_contact(Instant::now(), node);
+        if let Some(point) = point {
+            self.note_read_point(point, asked);
+        }
     }
 
     /// Notes the read point that the leader had when it was `asked`.
-    pub(crate) fn note_read_point(&self, point: ReadPoint, asked: Instant) {
+    fn note_read_point(&self, point: ReadPoint, asked: Instant) {
         self.log_clock.observe(point.log_time);
-        *self.replicated.lock() = point.replicated;
-        if let Some(at) = asked.checked_sub(Duration::from_millis(point.ago_ms)) {
-            let applied = self.applied().map_or(0, |applied| applied.index);
-            self.freshness.lock().note(point.index, at, applied);
-        }
-    }
-
-    /// Notes whether `leader` had a quorum at the time of `point`, which it sent in reply to a ping
-    /// at `asked`.
-    pub(crate) fn note_quorum(&self, leader: NodeId, point: ReadPoint, asked: Instant) {
-        // A leader that cannot commit counts as having no quorum. But a deposed leader cannot
-        // commit either, while its successor may be fine. So we accept that bad news only from the
-        // leader to which we send requests.
-        let gets_requests = self.routing_leader() == Some(leader);
-        let mut freshness = self.freshness.lock();
-        if !point.is_stuck {
-            let quorum_at = asked.checked_sub(Duration::from_millis(point.ago_ms));
-            freshness.quorum_at = freshness.quorum_at.max(quorum_at);
-        } else if gets_requests {
-            freshness.quorum_at = None;
-        }
+        let applied = self.raft_view().applied_index();
+        self.freshness.lock().note_read_point(point, asked, applied);
     }
 
     /// Whether a leader on another node has had a quorum in the last seconds. A leader has none
     /// while it cannot commit its entries, for example because one of the voters needs a snapshot
     /// first.
     pub(crate) fn has_quorum_elsewhere(&self) -> bool {
-        let quorum_at = self.freshness.lock().quorum_at;
-        quorum_at.is_some_and(|at| at.elapsed() <= self.outage_after())
+        self.freshness.lock().has_quorum_elsewhere(Instant::now(), self.outage_after())
     }
 
     /// The time up to which this replica is known to be current: it has every write that was
     /// acknowledged earlier. Returns `None` if it has not caught up with a leader since the node
     /// started.
     pub(crate) fn current_at(&self) -> Option<Instant> {
+        // A leader gets no replies to pings from itself, so it notes its own read point here.
         if let Some(point) = self.read_point() {
             self.note_read_point(point, Instant::now());
         }
 
-        let applied = self.applied().map_or(0, |applied| applied.index);
-        let mut freshness = self.freshness.lock();
-        freshness.applied(applied);
-        freshness.current_at
-    }
-
-    pub(crate) fn note_leader_contact(&self, leader: NodeId) {
-        *self.leader_contact.lock() = Some((leader, Instant::now()));
-    }
-
-    /// Whether `leader` is alive and has recently said that it leads.
-    pub(crate) fn has_contact_with(&self, leader: NodeId) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < self.liveness.peers().timeout(leader);
-        let contact = *self.leader_contact.lock();
-        contact.is_some_and(|(last, at)| last == leader && is_recent(at))
-            && self.liveness.peers().is_alive(leader)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_quorum_is_more_than_half_before_and_after_a_change() {
-        let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let of = |nodes: &[u64], quorums: &[_]| is_quorum(|node| nodes.contains(&node.0), quorums);
-        assert!(of(&[1], &[set(&[1])]));
-        assert!(!of(&[1], &[set(&[1, 2])]));
-        assert!(of(&[1, 3], &[set(&[1, 2, 3])]));
-        assert!(!of(&[1, 4], &[set(&[1, 2, 3])]));
-        let change = [set(&[1, 2, 3]), set(&[3, 4, 5])];
-        assert!(!of(&[1, 2], &change));
-        assert!(!of(&[3, 4], &change));
-        assert!(of(&[1, 3, 4], &change));
-    }
-
-    #[test]
-    fn a_replica_is_current_once_it_has_applied_a_read_point() {
-        let mut freshness = Freshness::default();
-        let start = Instant::now();
-        let later = start + Duration::from_secs(1);
-        freshness.note(7, start, 5);
-        freshness.note(8, later, 6);
-        assert_eq!(freshness.current_at, None);
-        freshness.applied(7);
-        assert_eq!(freshness.current_at, Some(start), "a later point does not delay it");
-        freshness.note(8, later, 8);
-        assert_eq!(freshness.current_at, Some(later));
+        let applied = self.raft_view().applied_index();
+        self.freshness.lock().current_at(applied)
     }
 }

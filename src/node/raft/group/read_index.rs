@@ -101,7 +101,7 @@ impl Group {
 
     /// The heartbeat for a read may have to wait for the reply to an earlier one.
     fn confirm_timeout(&self) -> Duration {
-        CONFIRM_TIMEOUT + self.node_timeout() + 4 * self.liveness.round_trip()
+        CONFIRM_TIMEOUT + self.liveness.timing.node_timeout() + 4 * self.liveness.round_trip()
     }
 
     /// Call this only after the read index is applied. A replica that became damaged meanwhile has

@@ -1,9 +1,8 @@
 //! Handles the Raft requests that other nodes send to a group: appends, votes and snapshots. Each
 //! is checked before openraft sees it.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
-use oncekey_types::NodeId;
 use openraft::raft::{
     AppendEntriesRequest, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
@@ -11,8 +10,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     environment::fault::chain,
-    failover::alarm::GroupAlarm,
-    group::{elections, raft_group::Group},
+    failover::{alarm::GroupAlarm, machine::Verdict},
+    group::raft_group::Group,
     replication::{
         network::{AppendResponse, Installed},
         plausible,
@@ -31,32 +30,14 @@ impl Group {
     /// a hanging disk, may go on sending them although it should be replaced.
     fn note_new_leader(&self, vote: &Vote) {
         if *vote > self.voted_for() {
-            self.note_leader_contact(vote.leader_id.node_id);
+            self.failover.lock().on_leader_contact(Instant::now(), vote.leader_id.node_id);
         }
     }
 
-    /// Stops accepting entries from the current leader for the time of one election.
-    ///
-    /// A leader that the voters consider lost may still reach them with entries. By the time a
-    /// candidate's request arrives, each voter's log would have grown beyond the candidate's, and
-    /// no election could succeed. After each pause the replica accepts entries for at least as long
-    /// as it has paused, because a candidate may need entries before it can win.
-    fn hold_log(&self) {
-        let mut since = self.log_held_since.lock();
-        if since.is_none_or(|since| since.elapsed() > 2 * self.hold_time()) {
-            *since = Some(Instant::now());
-        }
-    }
-
-    /// Whether entries from `leader` are refused at the moment; see [`Self::hold_log`].
+    /// Whether entries from `leader` are refused at the moment, so that an election can succeed.
     fn is_log_held(&self, leader: &Vote) -> bool {
-        self.log_held_since.lock().is_some_and(|since| since.elapsed() < self.hold_time())
-            && *leader == self.voted_for()
-            && !self.has_contact_with(leader.leader_id.node_id)
-    }
-
-    fn hold_time(&self) -> Duration {
-        self.node_timeout() + 4 * self.liveness.round_trip()
+        let view = self.view();
+        self.failover.lock().is_log_held(&view, leader)
     }
 
     /// Refuses a heartbeat while entries of this group wait for a disk that hangs.
@@ -113,30 +94,16 @@ impl Group {
         }
     }
 
-    /// Whether this node denies `candidate` both votes and pre-votes, however up to date the
-    /// candidate's log is.
-    fn refuses_candidate(&self, candidate: NodeId) -> bool {
-        elections::has_other_leader(self, candidate) || self.alarm() == Some(GroupAlarm::LogStalled)
-    }
-
     /// Responds to a pre-vote, which changes neither the term nor the vote.
     pub(crate) fn pre_vote(&self, rpc: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
-        let candidate = rpc.vote.leader_id.node_id;
         let last = self.log.last();
-        let response = |is_granted| VoteResponse::new(self.voted_for(), last, is_granted);
+        let view = self.view();
+        let verdict = self.failover.lock().on_pre_vote(&view, rpc.vote.leader_id.node_id);
 
-        if self.refuses_candidate(candidate) {
-            return response(false);
-        }
-        // This node could not forward requests to a leader that it cannot reach.
-        if !self.liveness.peers().is_alive(candidate) {
-            return response(false);
-        }
-
-        self.hold_log();
         // Only the logs are compared. A candidate with an old term learns the current term in the
         // election.
-        response(rpc.last_log_id >= last)
+        let is_granted = verdict == Verdict::Consider && rpc.last_log_id >= last;
+        VoteResponse::new(view.raft.vote, last, is_granted)
     }
 
     /// Responds to a request for a vote.
@@ -144,13 +111,15 @@ impl Group {
         &self,
         mut rpc: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, String> {
-        if self.refuses_candidate(rpc.vote.leader_id.node_id) {
+        let view = self.view();
+        let verdict = self.failover.lock().on_vote_request(&view, rpc.vote.leader_id.node_id);
+        drop(view);
+        if verdict == Verdict::Refuse {
             return Ok(VoteResponse::new(self.voted_for(), self.log.last(), false));
         }
-        self.vote_requests.fetch_add(1, Ordering::Relaxed);
 
         // openraft refuses votes during its leader lease, unless the request says that the current
-        // leader has transferred its leadership. `refuses_candidate` takes the place of that lease,
+        // leader has transferred its leadership. The verdict above takes the place of that lease,
         // so every request is marked as a transfer to bypass it.
         rpc.leadership_transfer_from = Some(self.current_vote().await?);
         self.raft.vote(rpc).await.map_err(|error| chain(&error))
@@ -164,7 +133,7 @@ impl Group {
     ) -> Result<TransferLeaderResponse<TypeConfig>, String> {
         let leader = rpc.from_leader();
         if self.voted_for() == *leader {
-            self.transferred_term.store(leader.leader_id.term, Ordering::Relaxed);
+            self.failover.lock().on_transfer(leader.leader_id.term);
         }
         self.raft.handle_transfer_leader(rpc).await.map_err(|error| chain(&error))
     }

@@ -445,7 +445,7 @@ impl Group {
         let fitness = |(node, matched): &(NodeId, Option<LogId>)| {
             let is_near = last.saturating_sub(matched.map_or(0, |log_id| log_id.index)) <= LAG_MAX;
             let is_able = is_near && self.liveness.peers().is_alive(*node);
-            (is_able.then(|| Reverse(self.rank(*node))), *matched)
+            (is_able.then(|| Reverse(self.cluster.borrow().rank(*node))), *matched)
         };
         replicas.max_by_key(fitness).map(|(node, _)| node)
     }

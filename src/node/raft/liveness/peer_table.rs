@@ -21,6 +21,7 @@ use crate::{
 pub(super) const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 /// The other members of the cluster, as this node sees them at the instant `now`.
+#[derive(Clone)]
 pub(crate) struct PeerTable {
     pub(crate) now: Instant,
     pub(crate) timing: Timing,

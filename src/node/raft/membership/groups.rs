@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::{
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::{Blocking, DiskGauge, cluster_clock::ClusterClock, trace::SpanSink},
-    failover::alarm::GroupAlarm,
+    failover::fitness,
     group::raft_group::Group,
     liveness::{
         detector::Liveness,
@@ -136,30 +136,15 @@ impl Groups {
         })
     }
 
-    /// Judges whether this node is fit to lead. It is fit if it reaches another node, has no local
-    /// alarm, was not slow as a leader, and none of its replicas lags. Lag in one group matters to
-    /// all, because catching up can saturate the node's link or disk, and requests for the groups
-    /// that it leads would wait behind that traffic.
+    /// Judges whether this node is fit to lead. It is fit if it reaches another node, has room for
+    /// entries, has no local alarm, was not slow as a leader, and none of its replicas lags.
     pub(crate) fn fitness(&self) -> Fitness {
         if self.shards.iter().any(|shard| self.is_out_of_space(shard.id())) {
             return Fitness::Stalled;
         }
 
-        let mut fitness = if self.liveness.peers().reaches_nobody() {
-            Fitness::Follower
-        } else if self.all().any(|group| group.was_slow()) {
-            Fitness::Slow
-        } else {
-            Fitness::Leader
-        };
-        for alarm in self.all().filter_map(|group| group.alarm()) {
-            if matches!(alarm, GroupAlarm::LogStalled | GroupAlarm::StateStalled) {
-                return Fitness::Stalled;
-            } else if alarm.is_local() || alarm == GroupAlarm::Behind {
-                fitness = Fitness::Follower;
-            }
-        }
-        fitness
+        let peers = self.liveness.peers();
+        fitness::of_node(&peers, self.all().map(|group| group.fitness(peers.now)))
     }
 
     /// Whether `node` is on standby, which means that it should lead a group only if no other voter
@@ -213,17 +198,8 @@ impl Groups {
     /// at `asked`.
     pub(crate) fn note_leader(&self, node: NodeId, led: &Leads, asked: Instant) {
         for (id, point) in led {
-            let Some(group) = self.get(*id) else { continue };
-            if let Some(point) = point {
-                group.note_quorum(node, *point, asked);
-            }
-
-            if group.raft_leader() != Some(node) {
-                continue;
-            }
-            group.note_leader_contact(node);
-            if let Some(point) = point {
-                group.note_read_point(*point, asked);
+            if let Some(group) = self.get(*id) {
+                group.note_leader(node, *point, asked);
             }
         }
     }

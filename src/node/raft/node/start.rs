@@ -230,8 +230,8 @@ fn spawn_tasks(
     let groups_after = move |count| known.all().skip(count).cloned().collect();
     let known = Arc::clone(groups);
     let is_on_standby = move || known.is_on_standby(known.me);
-    let ticks = groups.pool.ticks;
-    let monitor = monitor::run(groups_after, liveness(), ticks, is_on_standby, repair::spawn_tasks);
+    let monitor =
+        monitor::run(groups_after, liveness(), pool(), is_on_standby, repair::spawn_tasks);
     tasks.spawn(monitor.boxed());
 
     // Take part in the membership, and move replicas.

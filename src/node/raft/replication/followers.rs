@@ -38,8 +38,8 @@ impl Followers {
         self.failures.lock().remove(&follower);
     }
 
-    /// Why `follower` did not accept the last entries that this node sent, if it did not.
-    pub(crate) fn failure(&self, follower: NodeId) -> Option<String> {
-        self.failures.lock().get(&follower).cloned()
+    /// The followers that did not accept the last entries that this node sent, each with the reason.
+    pub(crate) fn failures(&self) -> BTreeMap<NodeId, String> {
+        self.failures.lock().clone()
     }
 }

@@ -77,3 +77,22 @@ pub(crate) fn is_quorum(test: impl Fn(NodeId) -> bool, voter_sets: &[BTreeSet<No
         .iter()
         .all(|voters| 2 * voters.iter().filter(|voter| test(**voter)).count() > voters.len())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_is_more_than_half_before_and_after_a_change() {
+        let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let of = |nodes: &[u64], quorums: &[_]| is_quorum(|node| nodes.contains(&node.0), quorums);
+        assert!(of(&[1], &[set(&[1])]));
+        assert!(!of(&[1], &[set(&[1, 2])]));
+        assert!(of(&[1, 3], &[set(&[1, 2, 3])]));
+        assert!(!of(&[1, 4], &[set(&[1, 2, 3])]));
+        let change = [set(&[1, 2, 3]), set(&[3, 4, 5])];
+        assert!(!of(&[1, 2], &change));
+        assert!(!of(&[3, 4], &change));
+        assert!(of(&[1, 3, 4], &change));
+    }
+}

@@ -35,7 +35,8 @@ use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, Split, UserHash};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
-    group::{error::LeaderError, raft_group::Destination},
+    failover::destination::Destination,
+    group::error::LeaderError,
     membership::groups::Groups,
     requests::{
         error::SubmitError,

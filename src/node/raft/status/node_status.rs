@@ -243,7 +243,7 @@ fn shard_status(shard: &Shard) -> ShardStatus {
         voters: raft.voters().collect(),
         learners: raft.members.membership().non_write_voter_ids().collect(),
         in_contact: is_in_contact(&shard.group),
-        is_stuck: shard.group.is_stuck.load(Ordering::Relaxed),
+        is_stuck: shard.group.is_stuck(),
         queued: shard.batcher.queued(),
         followers: reports::followers(&shard.group),
     }
