@@ -5,8 +5,9 @@ use std::{
     sync::Arc,
 };
 
+use oncekey_types::limits::RECORD_MAX_BYTES;
 use quick_cache::sync::{Cache, DefaultLifecycle};
-use quick_cache::{Equivalent, Weighter};
+use quick_cache::{Equivalent, OptionsBuilder, Weighter};
 
 use super::engine::KeyspaceId;
 
@@ -14,6 +15,9 @@ use super::engine::KeyspaceId;
 const RECORD_OVERHEAD_BYTES: u64 = 96;
 /// Typical size of a record, to estimate their number.
 const RECORD_TYPICAL_BYTES: u64 = 256;
+/// The bounds of the number of parts into which the cache is divided, each with its own lock.
+const PARTS_MIN: u64 = 8;
+const PARTS_MAX: u64 = 256;
 
 /// One cache for all shards.
 pub(super) struct RecordCache {
@@ -52,11 +56,19 @@ impl RecordCache {
     /// An empty cache of about `bytes` bytes.
     pub(super) fn new(bytes: u64) -> Self {
         let records = usize::try_from(bytes / RECORD_TYPICAL_BYTES).unwrap_or(usize::MAX);
+        #[expect(clippy::expect_used, reason = "it fails only if a capacity is not set")]
+        let options = OptionsBuilder::new()
+            .estimated_items_capacity(records)
+            .weight_capacity(bytes)
+            .shards(parts(bytes))
+            .build()
+            .expect("both capacities are set");
+
         // We seed the hasher ourselves, so that simulations are reproducible. Hashes affect which
         // records are evicted, and the default hasher takes its seed from memory addresses.
         let [a, b, c, d] = [0, 1, 2, 3].map(|number| RandomState::new().hash_one(number));
         let hasher = ahash::RandomState::with_seeds(a, b, c, d);
-        Self { records: Cache::with(records, bytes, ByBytes, hasher, DefaultLifecycle::default()) }
+        Self { records: Cache::with_options(options, ByBytes, hasher, DefaultLifecycle::default()) }
     }
 
     pub(super) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Arc<[u8]>> {
@@ -81,6 +93,32 @@ impl RecordCache {
             None => {
                 self.records.remove(&cached);
             }
+        }
+    }
+}
+
+/// The number of parts of a cache of `bytes` bytes. A record that is larger than a part is never
+/// cached. By default, `quick_cache` makes more and smaller parts on a machine with more cores.
+fn parts(bytes: u64) -> usize {
+    let parts = (bytes / (2 * RECORD_MAX_BYTES as u64)).clamp(PARTS_MIN, PARTS_MAX);
+    // `quick_cache` would round up to a power of two, so round down.
+    1 << parts.ilog2()
+}
+
+#[cfg(test)]
+mod tests {
+    use oncekey_types::ShardId;
+
+    use super::*;
+
+    #[test]
+    fn the_largest_record_fits_into_any_cache_of_64_mib_or_more() {
+        let keyspace = KeyspaceId { shard: ShardId(0), generation: 1 };
+        let value = vec![7; RECORD_MAX_BYTES];
+        for mebibytes in [64, 72, 192, 1500, 100_000] {
+            let cache = RecordCache::new(mebibytes << 20);
+            cache.insert(keyspace, b"key", &value);
+            assert!(cache.get(keyspace, b"key").is_some(), "{mebibytes} MiB");
         }
     }
 }

@@ -62,7 +62,8 @@ pub struct StateEngine {
 
 impl StateEngine {
     /// Opens the state in `dir`, and creates it if necessary. Of `cache_bytes`,
-    /// three quarters are for records and one quarter for blocks of the engine.
+    /// three quarters are for records and one quarter for blocks of the engine. On a machine with
+    /// many cores, fjall raises a small quarter to at most 8 MiB.
     ///
     /// # Errors
     ///

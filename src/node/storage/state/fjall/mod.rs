@@ -16,6 +16,9 @@ mod garbage;
 #[cfg(test)]
 mod power_failure;
 mod store;
+#[cfg(all(test, target_os = "linux"))]
+mod table_layout;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -68,6 +71,7 @@ impl Fjall {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_files =
             usize::try_from(files / 16).unwrap_or(usize::MAX).clamp(16, OPEN_FILES_MAX);
+        let cache_bytes = cache_bytes.max(tables::cache_min_bytes());
         let resources = Resources {
             blocks: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
             open_tables: Arc::new(DescriptorTable::new(open_files)),

@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use lsm_tree::{Config, SequenceNumberCounter};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -11,7 +12,7 @@ use crate::disk::DiskSpace;
 use crate::state::Record;
 use crate::state::engine::Reader;
 
-const ID: KeyspaceId = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
+pub(super) const ID: KeyspaceId = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
 
 fn open(dir: &Path) -> Result<Arc<Tree>, EngineError> {
     let engine = Fjall::open(dir, 1 << 20)?;
@@ -170,8 +171,15 @@ fn a_range_can_be_deleted_when_that_brings_back_a_key_whose_value_is_collected()
 
 /// A store without background work.
 pub(super) fn open_store(dir: &Path) -> Result<Store, EngineError> {
-    let sequence = lsm_tree::SequenceNumberCounter::default();
-    let lsm = lsm_tree::Config::new(dir, sequence.clone(), Default::default()).open().unwrap();
+    open_store_with(dir, tables::config)
+}
+
+pub(super) fn open_store_with(
+    dir: &Path,
+    config: fn(&Path, SequenceNumberCounter) -> Config,
+) -> Result<Store, EngineError> {
+    let sequence = SequenceNumberCounter::default();
+    let lsm = config(dir, sequence.clone()).open().unwrap();
     Store::open(lsm, sequence, Arc::new(OpenFiles::new(16)))
 }
 

@@ -6,16 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 
 use lsm_tree::compaction::Leveled;
-use lsm_tree::config::CompressionPolicy;
-use lsm_tree::{
-    AbstractTree as _, AnyTree, Cache, CompressionType, Config, DescriptorTable,
-    SequenceNumberCounter,
-};
+use lsm_tree::{AbstractTree as _, AnyTree, Cache, DescriptorTable, SequenceNumberCounter};
 use parking_lot::Mutex;
 
 use super::files::{self, reading};
 use super::garbage::Collector;
 use super::store::{LATEST, Store};
+use super::tables;
 use super::value_log::OpenFiles;
 use crate::disk::DiskSpace;
 use crate::state::engine::{ChangeRef, FileCheck, Keyspace, Reader, delete_each};
@@ -114,12 +111,9 @@ impl Tree {
         }
 
         let sequence = SequenceNumberCounter::default();
-        // The upper levels are rewritten too often for compression to pay.
-        let compression = [CompressionType::None, CompressionType::None, CompressionType::Lz4];
-        let config = Config::new(dir, sequence.clone(), SequenceNumberCounter::default())
+        let config = tables::config(dir, sequence.clone())
             .use_cache(Arc::clone(&resources.blocks))
-            .use_descriptor_table(Some(Arc::clone(&resources.open_tables)))
-            .data_block_compression_policy(CompressionPolicy::new(compression));
+            .use_descriptor_table(Some(Arc::clone(&resources.open_tables)));
         let lsm = reading(dir, || config.open())?;
 
         let inner = Arc::new(Inner {
