@@ -21,9 +21,6 @@ use super::value_log::{Entry, Scan, ValueFile};
 use crate::disk::DiskSpace;
 use crate::state::EngineError;
 
-/// Bytes of entries that one step relocates. It is smaller in tests, so that they need several
-/// steps.
-const STEP_BYTES: u32 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 /// After a count, the next one waits this many times as long as the count took. It starts sooner
 /// only if much has changed and no file is left to rewrite.
 const PAUSE_FACTOR: u32 = 10;
@@ -228,7 +225,7 @@ impl Source {
         file: &ValueFile,
     ) -> Result<Option<Vec<Entry>>, EngineError> {
         match self {
-            Self::File(scan) => scan.next_batch(STEP_BYTES).or_else(|error| {
+            Self::File(scan) => scan.next_batch(store.sizes.relocation_bytes).or_else(|error| {
                 *self = Self::after_error(error)?;
                 Ok(Some(Vec::new()))
             }),

@@ -15,6 +15,7 @@ mod files;
 mod garbage;
 #[cfg(test)]
 mod power_failure;
+mod sizes;
 mod store;
 #[cfg(all(test, target_os = "linux"))]
 mod table_layout;
@@ -33,6 +34,7 @@ use lsm_tree::{Cache, DescriptorTable};
 use rustix::process::{Resource, getrlimit};
 
 use self::files::{list, sync_dir};
+use self::sizes::Sizes;
 use self::tree::{Compactor, Resources, Tree};
 use self::value_log::OpenFiles;
 use super::EngineError;
@@ -77,6 +79,7 @@ impl Fjall {
             open_tables: Arc::new(DescriptorTable::new(open_files)),
             open_value_files: Arc::new(OpenFiles::new(open_files)),
             compactor: Compactor::start().map_err(EngineError::io(&dir))?,
+            sizes: Sizes::STANDARD,
             disk_bytes: Arc::default(),
         };
         Ok(Self { dir, resources })

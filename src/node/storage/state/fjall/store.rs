@@ -16,6 +16,7 @@ use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCoun
 use parking_lot::Mutex;
 
 use super::files::{self, reading};
+use super::sizes::Sizes;
 use super::value_log::{Appender, Entry, OpenFiles, Pointer, ValueFile, ValueFiles, ValueLog};
 use crate::state::engine::{ChangeRef, Reader};
 use crate::state::{EngineError, Record};
@@ -28,9 +29,6 @@ pub(super) const SEPARATED_MIN_BYTES: usize = 512;
 const MEMTABLE_BYTES: u64 = 16 << 20;
 /// The key of the list of value files. It is above all keys of callers.
 const FILE_LIST_KEY: &[u8] = &[u8::MAX];
-/// How many keys [`Pointers`] reads at a time. It is smaller in tests, so that they need several
-/// batches.
-const BATCH_KEYS: usize = if cfg!(test) { 16 } else { 16_384 };
 /// Reads at this sequence number see every write. We also pass it to flushes and compactions, which
 /// then keep only the newest value of each key. That does not harm an open snapshot, which keeps
 /// reading the tables that existed when it was taken.
@@ -79,6 +77,7 @@ impl<'a> Stored<'a> {
 pub(super) struct Store {
     pub(super) lsm: AnyTree,
     pub(super) values: Arc<ValueLog>,
+    pub(super) sizes: Sizes,
     /// Held for a whole batch, so that no table and no snapshot has only a part of one.
     writer: Mutex<Writer>,
 }
@@ -94,14 +93,17 @@ impl Store {
         lsm: AnyTree,
         sequence: SequenceNumberCounter,
         open_files: Arc<OpenFiles>,
+        sizes: Sizes,
     ) -> Result<Self, EngineError> {
         let dir = &lsm.tree_config().path;
         sequence.set(lsm.get_highest_seqno().map_or(0, |highest| highest + 1));
 
         let file_list = reading(dir, || lsm.get(FILE_LIST_KEY, LATEST))?;
         let file_list = file_list.as_deref().unwrap_or_default();
-        let (values, appender) = ValueLog::open(dir, file_list, open_files)?;
-        let store = Self { lsm, values, writer: Mutex::new(Writer { sequence, appender }) };
+        let (values, appender) =
+            ValueLog::open(dir, file_list, open_files, sizes.value_file_min_bytes)?;
+        let writer = Mutex::new(Writer { sequence, appender });
+        let store = Self { lsm, values, sizes, writer };
 
         // The lists differ if a value file is missing or shorter than it should be.
         if store.values.files().encode() != file_list {
@@ -283,7 +285,7 @@ impl Pointers {
         &mut self,
         store: &Store,
     ) -> Result<Option<Vec<(Slice, Pointer)>>, EngineError> {
-        let stored = store.stored_in(&self.next_key, FILE_LIST_KEY, BATCH_KEYS)?;
+        let stored = store.stored_in(&self.next_key, FILE_LIST_KEY, store.sizes.scan_keys)?;
         let Some((last_key, _)) = stored.last() else { return Ok(None) };
         self.next_key = [last_key, &[0][..]].concat();
 

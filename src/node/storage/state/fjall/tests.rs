@@ -14,9 +14,14 @@ use crate::state::engine::Reader;
 
 pub(super) const ID: KeyspaceId = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
 
+/// Small, so that a few records need several files, steps and scans.
+const SIZES: Sizes =
+    Sizes { value_file_min_bytes: 1 << 20, relocation_bytes: 64 << 10, scan_keys: 16 };
+
 fn open(dir: &Path) -> Result<Arc<Tree>, EngineError> {
     let engine = Fjall::open(dir, 1 << 20)?;
-    Tree::open(&engine.dir.join(ID.to_string()), engine.resources).map(Arc::new)
+    let resources = Resources { sizes: SIZES, ..engine.resources };
+    Tree::open(&engine.dir.join(ID.to_string()), resources).map(Arc::new)
 }
 
 fn write_table(keyspace: &dyn Keyspace, keys: impl IntoIterator<Item = u8>, value: &[u8]) {
@@ -180,7 +185,7 @@ pub(super) fn open_store_with(
 ) -> Result<Store, EngineError> {
     let sequence = SequenceNumberCounter::default();
     let lsm = config(dir, sequence.clone()).open().unwrap();
-    Store::open(lsm, sequence, Arc::new(OpenFiles::new(16)))
+    Store::open(lsm, sequence, Arc::new(OpenFiles::new(16)), SIZES)
 }
 
 /// A store with 44 large values, 11 in each file, of which those of the `deleted` keys are garbage.
@@ -220,6 +225,29 @@ fn the_garbage_of_a_split_is_collected_with_room_for_half_a_file() {
     let store = store_without(dir.path(), (0..44).step_by(2));
     assert!(collect(&store, 98, None).unwrap() <= 44 + 6);
     assert_eq!(values_on_disk(dir.path()), 22);
+}
+
+#[test]
+fn a_collection_with_the_standard_sizes_rewrites_only_the_file_with_garbage() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), 1 << 20).unwrap();
+    let tree = Tree::open(&engine.dir.join(ID.to_string()), engine.resources).unwrap();
+
+    // The pointers come after more keys than one scan reads, and their values fill two files.
+    let small = (0..Sizes::STANDARD.scan_keys).map(|number| (number.to_be_bytes().into(), vec![]));
+    let large = |number| (vec![1, number], vec![number; 100_000]);
+    let mut expected: BTreeMap<_, _> = small.chain((0..84).map(large)).collect();
+    tree.apply(&mut expected.iter().map(|(key, value)| (key.clone(), Some(&value[..])))).unwrap();
+    let values = dir.path().join("keyspaces/0-1/values");
+    assert_eq!(files_below(&values), ["0", "1"].map(|name| values.join(name)));
+
+    // What is left of the second file takes several steps to relocate.
+    let deleted = expected.extract_if(vec![1, 42].., |key, _| key[1] % 2 == 0);
+    tree.apply(&mut deleted.map(|(key, _)| (key, None))).unwrap();
+    tree.compact().unwrap();
+    tree.finish_maintenance().unwrap();
+    assert_eq!(files_below(&values), ["0", "2"].map(|name| values.join(name)));
+    assert!(tree.range(&[], &[u8::MAX], usize::MAX).unwrap() == Vec::from_iter(expected));
 }
 
 #[test]

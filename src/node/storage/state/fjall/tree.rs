@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::files::{self, reading};
 use super::garbage::Collector;
+use super::sizes::Sizes;
 use super::store::{LATEST, Store};
 use super::tables;
 use super::value_log::OpenFiles;
@@ -39,6 +40,7 @@ pub(super) struct Resources {
     pub(super) open_tables: Arc<DescriptorTable>,
     pub(super) open_value_files: Arc<OpenFiles>,
     pub(super) compactor: Compactor,
+    pub(super) sizes: Sizes,
     /// The size of all open trees.
     pub(super) disk_bytes: Arc<AtomicU64>,
 }
@@ -115,9 +117,10 @@ impl Tree {
             .use_cache(Arc::clone(&resources.blocks))
             .use_descriptor_table(Some(Arc::clone(&resources.open_tables)));
         let lsm = reading(dir, || config.open())?;
+        let open_value_files = Arc::clone(&resources.open_value_files);
 
         let inner = Arc::new(Inner {
-            store: Store::open(lsm, sequence, Arc::clone(&resources.open_value_files))?,
+            store: Store::open(lsm, sequence, open_value_files, resources.sizes)?,
             resources,
             maintenance: Mutex::default(),
             snapshots: Mutex::default(),

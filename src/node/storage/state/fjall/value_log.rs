@@ -29,8 +29,7 @@ const DIRECTORY: &str = "values";
 /// A file is full when it reaches the size of the whole log divided by this number, so that
 /// rewriting one file fits into any disk's reserve.
 const FILE_FRACTION: u64 = 32;
-/// The bounds of the length at which a file is full. Tests use smaller files.
-const FILE_MIN_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
+/// A file of this length is full, however large the log is.
 const FILE_MAX_BYTES: u64 = 64 << 20;
 /// Size of one read or write of many entries.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -83,6 +82,7 @@ impl ValueLog {
         tree_dir: &Path,
         file_list: &[u8],
         open_files: Arc<OpenFiles>,
+        file_min_bytes: u64,
     ) -> Result<(Arc<Self>, Appender), EngineError> {
         let dir = tree_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(EngineError::io(&dir))?;
@@ -109,6 +109,7 @@ impl ValueLog {
 
         let appender = Appender {
             log: Arc::clone(&log),
+            file_min_bytes,
             next_number,
             head: None,
             buffer: Vec::new(),
@@ -343,6 +344,8 @@ impl Scan {
 /// the next one as a success.
 pub(super) struct Appender {
     log: Arc<ValueLog>,
+    /// No file is full before it has this length.
+    file_min_bytes: u64,
     next_number: u32,
     head: Option<Head>,
     /// Entries that have been appended, but not yet written to the `head` file.
@@ -461,7 +464,7 @@ impl Appender {
         let file = self.log.add(self.next_number, 0);
         self.next_number += 1;
         let full_at =
-            (self.log.files().bytes() / FILE_FRACTION).clamp(FILE_MIN_BYTES, FILE_MAX_BYTES);
+            (self.log.files().bytes() / FILE_FRACTION).clamp(self.file_min_bytes, FILE_MAX_BYTES);
         Ok(Head { file, writer, end: 0, full_at, unsynced_bytes: 0 })
     }
 
