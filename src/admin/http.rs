@@ -1,19 +1,18 @@
-//! An HTTP client for the nodes' admin API and for tests. Unlike the client library, it never
-//! retries a request.
+//! Requests to the nodes' admin API, also for tests. This adds credentials, JSON and problem
+//! documents to a [`OneAttemptClient`], so unlike the client library, it never retries a request.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::{
     HeaderMap, Method, Request, Response, StatusCode,
     body::Incoming,
     header::{self, HeaderValue},
 };
-use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use oncekey_api::Problem;
-use oncekey_http::Connector;
+use oncekey_http::{Connector, IdleConnections, OneAttemptClient};
 use oncekey_types::limits::REPLY_MAX_BYTES;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -25,8 +24,7 @@ const EXCERPT_MAX: usize = 200;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Http {
-    client: Client<Connector, Full<Bytes>>,
-    connector: Connector,
+    client: OneAttemptClient<Connector>,
     authorization: Option<HeaderValue>,
     timeout: Duration,
 }
@@ -49,21 +47,20 @@ impl Http {
     /// Creates a client whose requests time out after `timeout`. The timeout covers reading the
     /// reply, but not the DNS lookup.
     pub fn with_timeout(timeout: Duration) -> Self {
-        let connector = Connector::new();
-        Self { client: client(connector.clone()), connector, authorization: None, timeout }
+        let client = client(Connector::new(), IdleConnections::Close);
+        Self { client, authorization: None, timeout }
     }
 
     /// A client that keeps connections open. A node may close an idle connection just as it is
     /// reused, so the caller must retry.
     pub(crate) fn reusing_connections(connector: Connector, timeout: Duration) -> Self {
-        let client = Client::builder(TokioExecutor::new()).build(connector.clone());
-        Self { client, connector, authorization: None, timeout }
+        let client = client(connector, IdleConnections::Keep);
+        Self { client, authorization: None, timeout }
     }
 
     /// Connects through `connector`, which decides which certificates to trust.
     pub fn with_connector(mut self, connector: Connector) -> Self {
-        self.client = client(connector.clone());
-        self.connector = connector;
+        self.client = client(connector, IdleConnections::Close);
         self
     }
 
@@ -86,35 +83,26 @@ impl Http {
     /// is too large.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Reply> {
         let what = format!("{} {}", request.method(), request.uri());
-        self.connector.resolve(request.uri()).await.context(what.clone())?;
-        let exchange = async { self.read(self.open(request).await?).await };
-        self.with_deadline(exchange).await.context(what)
+        let response = self.client.send(self.authorize(request), self.timeout, REPLY_MAX_BYTES);
+        Ok(Reply::of(response.await.context(what)?))
     }
 
     /// Sends a request and returns as soon as the headers of the reply are there, so that its body
     /// can be streamed.
-    pub(crate) async fn open(
-        &self,
-        mut request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>> {
-        if let Some(value) = &self.authorization {
-            request.headers_mut().insert(header::AUTHORIZATION, value.clone());
-        }
-        self.with_deadline(async { Ok(self.client.request(request).await?) }).await
+    pub(crate) async fn open(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
+        Ok(self.client.open(self.authorize(request), self.timeout).await?)
     }
 
     /// Reads the body of a reply that was [opened](Self::open).
     pub(crate) async fn read(&self, response: Response<Incoming>) -> Result<Reply> {
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, REPLY_MAX_BYTES).collect();
-        let body = async { body.await.map_err(|error| anyhow!("the reply broke off: {error}")) };
-        let body = self.with_deadline(body).await?.to_bytes();
-        Ok(Reply { status: head.status, headers: head.headers, body })
+        Ok(Reply::of(self.client.read(response, self.timeout, REPLY_MAX_BYTES).await?))
     }
 
-    async fn with_deadline<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
-        let result = tokio::time::timeout(self.timeout, step).await;
-        result.with_context(|| format!("no reply within {:?}", self.timeout))?
+    fn authorize(&self, mut request: Request<Full<Bytes>>) -> Request<Full<Bytes>> {
+        if let Some(value) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, value.clone());
+        }
+        request
     }
 
     /// Sends a request without a body.
@@ -149,13 +137,16 @@ impl Http {
     }
 }
 
-fn client(connector: Connector) -> Client<Connector, Full<Bytes>> {
-    // Keep no idle connections. The node may close one just as we reuse it, and this client does
-    // not retry.
-    Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector)
+fn client(connector: Connector, idle: IdleConnections) -> OneAttemptClient<Connector> {
+    OneAttemptClient::new(connector.clone(), Arc::new(connector), idle)
 }
 
 impl Reply {
+    fn of(response: Response<Bytes>) -> Self {
+        let (head, body) = response.into_parts();
+        Self { status: head.status, headers: head.headers, body }
+    }
+
     /// Parses the JSON body of a successful reply.
     ///
     /// # Errors

@@ -40,6 +40,7 @@
 //! | `signer`, `token` | authenticate requests |
 //! | `pool`, `race`, `connect`, `tcp`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
 //! | `link`, `metered` | measure the link, so that timeouts count only silence |
+//! | `one_attempt` | is a client without retries, for operators' tools and for a node's own requests |
 //! | `runtime/` | has the clocks and tasks of tokio, or of JavaScript |
 
 // The pooled client and the proxy support are those of hyper-util, as in reqwest. reqwest itself
@@ -67,6 +68,8 @@ mod message;
 mod metered;
 mod network_error;
 mod nodes;
+#[cfg(not(target_family = "wasm"))]
+mod one_attempt;
 mod outage;
 mod pool;
 #[cfg(not(target_family = "wasm"))]
@@ -101,6 +104,8 @@ use fetch::{Connections, Connector, ReplyBody};
 pub use network_error::NetworkError;
 pub use oncekey_types::CallerId;
 pub use oncekey_x3dh::keys::OperatorPublic;
+#[cfg(not(target_family = "wasm"))]
+pub use one_attempt::{IdleConnections, OneAttemptClient, Resolve, SendError};
 pub use signer::{Method, SignatureFields, Signer};
 #[cfg(not(target_family = "wasm"))]
 pub use tcp::TcpConnector;

@@ -1,68 +1,25 @@
-//! The HTTP client with which a node reaches the token issuer and the witnesses.
+//! The connections over which a node reaches the token issuer and the witnesses.
 
 use std::{
-    error::Error,
-    iter,
+    io,
     path::Path,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
-use axum::{
-    BoxError,
-    http::{Request, Response, Uri},
-};
+use axum::{BoxError, http::Uri};
 use futures_util::future::BoxFuture;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Bytes;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::Client,
-    rt::{TokioExecutor, TokioIo},
-};
-use oncekey_http::NodeConnection;
+use hyper_util::rt::TokioIo;
+use oncekey_http::{IdleConnections, NodeConnection, OneAttemptClient, Resolve};
 use oncekey_raft::environment::Network;
-use tokio::time::timeout;
 use tower_service::Service;
 
 use crate::tls::{self, LoadError};
 
 type Opened = Box<dyn NodeConnection>;
 
-#[derive(Clone)]
-pub(crate) struct HttpsClient {
-    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
-    connector: Connector,
-}
-
-impl HttpsClient {
-    /// Sends `request` and reads the whole response, which may have up to `max_bytes`. The time
-    /// `limit` begins after the DNS lookup. The error is a phrase for a log line or an alarm.
-    pub(crate) async fn send(
-        &self,
-        request: Request<Full<Bytes>>,
-        limit: Duration,
-        max_bytes: usize,
-    ) -> Result<Response<Bytes>, String> {
-        self.connector.resolve(request.uri()).await.map_err(|error| error.to_string())?;
-
-        let exchange = async {
-            let response = self.client.request(request).await.map_err(|error| cause(&error))?;
-            let (head, body) = response.into_parts();
-            let body = match Limited::new(body, max_bytes).collect().await {
-                Ok(body) => body.to_bytes(),
-                // An error page may be long, and its status says enough.
-                Err(_) if !head.status.is_success() => Bytes::new(),
-                Err(_) => return Err("the response is incomplete or too long".to_owned()),
-            };
-            Ok(Response::from_parts(head, body))
-        };
-
-        let late = |_| format!("it did not respond within {} s", limit.as_secs());
-        timeout(limit, exchange).await.map_err(late)?
-    }
-}
+pub(crate) type HttpsClient = OneAttemptClient<HttpsConnector<Connector>>;
 
 /// Makes a client that trusts the CA certificates in the file `authorities`, or else those of the
 /// machine. Returns `None` if no file is given and the machine has no CA certificates.
@@ -83,15 +40,6 @@ pub(crate) fn with_proxies(
     build(Connector { network, proxies: oncekey_http::Connector::new() }, authorities)
 }
 
-/// Returns the text of the innermost error, because hyper's own error says only that it could not
-/// connect.
-fn cause(error: &(dyn Error + 'static)) -> String {
-    let root = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-    // rustls explains the other common certificate errors in words, but gives only the name of this
-    // one.
-    root.to_string().replace("UnknownIssuer", "it is from an unknown authority (UnknownIssuer)")
-}
-
 fn build(
     connector: Connector,
     authorities: Option<&Path>,
@@ -104,25 +52,27 @@ fn build(
 
     Ok(builder.map(|builder| {
         let secured = builder.https_or_http().enable_http1().wrap_connector(connector.clone());
-        HttpsClient { client: Client::builder(TokioExecutor::new()).build(secured), connector }
+        OneAttemptClient::new(secured, Arc::new(connector), IdleConnections::Keep)
+            .tolerating_unreadable_error_bodies()
     }))
 }
 
 /// Connects through the node's [`Network`], so that the simulator can replace it.
 #[derive(Clone)]
-struct Connector {
+pub(crate) struct Connector {
     network: Arc<dyn Network>,
     /// The client library's connector, which makes only the connections through a proxy.
     proxies: oncekey_http::Connector,
 }
 
-impl Connector {
-    /// Resolves the host of `url`, or that of its proxy.
-    async fn resolve(&self, url: &Uri) -> Result<(), BoxError> {
-        match self.proxies.proxy_for(url)? {
-            Some(_) => Ok(self.proxies.resolve(url).await?),
-            None => Ok(self.network.resolve(&address_of(url)).await?),
-        }
+impl Resolve for Connector {
+    fn resolve<'a>(&'a self, url: &'a Uri) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            match self.proxies.proxy_for(url).map_err(io::Error::other)? {
+                Some(_) => self.proxies.resolve(url).await,
+                None => self.network.resolve(&address_of(url)).await,
+            }
+        })
     }
 }
 
@@ -155,8 +105,9 @@ impl Service<Uri> for Connector {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, thread};
+    use std::{env, thread, time::Duration};
 
+    use axum::http::Request;
     use oncekey_raft::environment::Tcp;
     use tokio::{
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -171,10 +122,11 @@ mod tests {
     async fn a_witness_asks_its_proxy_and_reports_why_that_refuses() {
         if env::var_os("IS_WITNESS").is_some() {
             let connector = Connector { network: Arc::new(Tcp), proxies: Default::default() };
-            let url = Uri::from_static("http://node.example/tile");
-            connector.resolve(&url).await.unwrap();
-            let client = Client::builder(TokioExecutor::new()).build::<_, Full<Bytes>>(connector);
-            let error = cause(&client.get(url).await.unwrap_err());
+            let resolver = Arc::new(connector.clone());
+            let client = OneAttemptClient::new(connector, resolver, IdleConnections::Keep);
+            let request = Request::get("http://node.example/tile").body(Default::default());
+            let response = client.send(request.unwrap(), Duration::from_secs(60), 0).await;
+            let error = response.unwrap_err().to_string();
             assert!(error.contains("proxy authorization required"), "{error}");
             return;
         }
