@@ -27,10 +27,10 @@ use crate::{
 
 /// The minimum and maximum capacity of a part of the index, in tags. A lookup costs a cache miss
 /// for each part.
-const PART_MIN: usize = if cfg!(test) { 4 } else { 1 << 17 };
+const PART_MIN: usize = 1 << 17;
 const PART_MAX: usize = (1 << 22) - 1;
 /// How many records one range read returns while the index is built.
-const SCAN_RECORDS: usize = if cfg!(test) { 3 } else { 64 };
+pub(super) const SCAN_RECORDS: usize = 64;
 
 /// Finds out which idempotency records may contain a fetch, without reading the state. A node keeps
 /// the index from one entry to the next.
@@ -172,5 +172,67 @@ impl Part {
         let [a, b, c, d, rest @ ..] = hash.to_be_bytes();
         let start = u32::from_be_bytes([a, b, c, d]) as usize % self.slots.len();
         (start, u32::from_be_bytes(rest) & !self.record_mask)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    fn tag(number: u64) -> IdempotencyTag {
+        IdempotencyTag(u128::from(number).to_be_bytes())
+    }
+
+    fn expire_before(index: &mut IdempotencyIndex, head: u64) {
+        index.end(IdempotencyQueue { head, ..index.queue });
+    }
+
+    #[test]
+    fn a_full_part_is_followed_by_another_and_is_kept_until_its_last_record_expires() {
+        // A part ends in the middle of a record.
+        const TAGS_PER_RECORD: u64 = 1000;
+        let tags = 2 * PART_MIN as u64 + 1;
+        let mut index = IdempotencyIndex::default();
+        for number in 0..tags {
+            index.insert(tag(number), number / TAGS_PER_RECORD);
+        }
+        assert_eq!(index.parts.len(), 3);
+
+        let shared_record = PART_MIN as u64 / TAGS_PER_RECORD;
+        expire_before(&mut index, shared_record);
+        for number in shared_record * TAGS_PER_RECORD..tags {
+            assert!(index.find(tag(number)).contains(&(number / TAGS_PER_RECORD)), "{number}");
+        }
+
+        expire_before(&mut index, shared_record + 1);
+        assert_eq!(index.parts.len(), 2);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        /// Records without fetches leave gaps, so that a part runs out of record numbers. The
+        /// smallest part has `2 * PART_MIN - 1` of them.
+        #[test]
+        fn prop_a_tag_is_found_until_its_record_expires(
+            steps in vec((prop_oneof![0..3usize, 2 * PART_MIN - 3..=2 * PART_MIN], 0..8usize), 1..20),
+        ) {
+            let mut index = IdempotencyIndex::default();
+            let mut records = VecDeque::new();
+            let mut number = 0;
+            for (serial, (gap, kept)) in (0..).zip(steps) {
+                number += gap as u64;
+                index.insert(tag(serial), number);
+                records.push_back((tag(serial), number));
+
+                records.drain(..records.len().saturating_sub(kept + 1));
+                expire_before(&mut index, records[0].1);
+                for (tag, number) in &records {
+                    prop_assert!(index.find(*tag).contains(number));
+                }
+            }
+        }
     }
 }

@@ -29,8 +29,6 @@ const CHUNK_KEYS_MAX: usize = 8;
 /// a whole chunk to get one key.
 pub(crate) fn chunk_keys(kind: PreKeyKind) -> u64 {
     match kind {
-        // Tests use smaller chunks, so that short histories fill them.
-        PreKeyKind::X25519 if cfg!(test) => 3,
         PreKeyKind::X25519 => CHUNK_KEYS_MAX as u64,
         PreKeyKind::MlKem1024 | PreKeyKind::KeyPackage(_) => 1,
     }

@@ -356,7 +356,7 @@ fn several_fetches_share_the_deletion_of_expired_keys_and_hand_out_none() {
 fn an_erasure_leaves_most_keys_to_a_sweep_which_spares_the_next_owner() {
     let mut shard = LARGE.clone();
     let (_, cost) = shard.apply(NOW, erase(Token::Operator));
-    cost.assert_within(3000, 1000);
+    cost.assert_within(3000, 1300);
 
     let pools = vec![upload(FULL, PreKeyKind::MlKem1024, 0..7)];
     shard.apply(NOW, publish(DEVICES + 1, NOW.0 + 1, pools).into());

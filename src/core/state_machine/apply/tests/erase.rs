@@ -51,7 +51,7 @@ fn kinds(shard: &Shard) -> Vec<Kind> {
 fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     let mut shard = used_shard();
     // So many callers that their buckets overflow, and a fetch that gets no key.
-    for caller in 0..21 {
+    for caller in 0..26 {
         shard.fetch(&format!("caller-{caller}"), "a");
     }
     let Command::Fetch(mut without_keys) = fetch("alice", "none") else { unreachable!() };
@@ -60,7 +60,7 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
     // The last fetches empty a chunk, and their idempotency record is not written yet.
     let last = [fetch("carol", "a"), fetch("carol", "b"), Command::Fetch(without_keys)];
     let outcomes = shard.batch(last.into_iter().chain([erase("first")]).collect());
-    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![27], &erased_below(3)));
+    assert_eq!((issued(&outcomes[1]), &outcomes[3]), (vec![32], &erased_below(3)));
 
     name_is_in_no_record(&shard.state, &user());
     shard.sweep();

@@ -7,7 +7,9 @@ use super::{
     shard::{Counted, Shard, fetch, register, remove_itself},
 };
 use crate::{
-    ApplyFault, BundleMode, IdempotencyIndex, apply_next,
+    ApplyFault, BundleMode, IdempotencyIndex,
+    apply::idempotency_index::SCAN_RECORDS,
+    apply_next,
     command::*,
     outcome::{OneTimePreKeyResult, Outcome},
     record::{
@@ -139,6 +141,20 @@ fn a_new_record_does_not_expire_with_an_old_one_of_the_same_key() {
 }
 
 /// If either went undetected, a retry would get a second key.
+#[test]
+fn a_restart_finds_the_retries_in_more_records_than_one_read_returns() {
+    let mut shard = Shard::new();
+    shard.register(1, &Vec::from_iter(1..=200));
+    let fetch_all = |shard: &mut Shard| -> Vec<u32> {
+        (0..150).flat_map(|number| shard.fetch("alice", &number.to_string())).collect()
+    };
+    let first = fetch_all(&mut shard);
+    assert!(shard.count(Kind::Idempotency) > 2 * SCAN_RECORDS);
+
+    shard.idempotency_index = IdempotencyIndex::of(&shard.state).unwrap();
+    assert_eq!(fetch_all(&mut shard), first);
+}
+
 #[test]
 fn a_missing_record_or_a_stale_index_is_a_fault() {
     let mut shard = shard(8);

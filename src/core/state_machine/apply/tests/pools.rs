@@ -1,14 +1,18 @@
 //! A pool's whole life: refills, replacements, and devices that fall silent.
 
 use oncekey_types::{
-    UnixSeconds,
+    PreKeyKind, UnixSeconds,
+    key::OneTimePreKey,
     limits::{DEVICES_PER_USER_MAX, POOL_MAX, UPLOAD_MAX},
 };
 
-use super::shard::*;
+use super::{invariants, shard::*};
 use crate::{
+    Kind,
+    apply::Bounds,
     command::{Command, Policy},
     outcome::{Outcome, Refusal, low_watermark},
+    record::pool::chunk_keys,
 };
 
 fn now(shard: &Shard) -> UnixSeconds {
@@ -32,9 +36,10 @@ fn a_device_is_asked_to_refill_before_a_key_is_withheld_at_every_pool_size() {
 
 #[test]
 fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
-    for taken in 0..=7 {
+    let size = 2 * chunk_keys(PreKeyKind::X25519) as u32 + 1;
+    for taken in 0..=size {
         let mut shard = Shard::new();
-        shard.register(1, &[1, 2, 3, 4, 5, 6, 7]);
+        shard.register(1, &Vec::from_iter(101..=100 + size));
         let take = |shard: &mut Shard, caller, count: u32| -> Vec<u32> {
             (0..count).flat_map(|number| shard.fetch(caller, &number.to_string())).collect()
         };
@@ -48,6 +53,45 @@ fn one_write_replaces_a_pool_and_retries_keep_their_keys() {
         assert_eq!(take(&mut shard, "erin", 1), [0]);
         assert_eq!(take(&mut shard, "alice", taken), before);
         assert_eq!(take(&mut shard, "carol", 2), [11, 12]);
+    }
+}
+
+#[test]
+fn a_pool_keeps_its_keys_and_no_other_chunks_wherever_its_head_and_tail_are_in_their_chunks() {
+    let chunk = chunk_keys(PreKeyKind::X25519) as u32;
+    let check = |shard: &Shard| invariants::check_records(&shard.state, &Bounds::STANDARD);
+    let take = |shard: &mut Shard, caller, count: u32| -> Vec<u32> {
+        let fetches = (0..count).map(|number| fetch(caller, &number.to_string()));
+        shard.batch(fetches.collect()).iter().flat_map(issued).collect()
+    };
+
+    for (head, count) in
+        (0..=chunk).flat_map(|head| (1..=chunk + 1).map(move |count| (head, count)))
+    {
+        let mut shard = Shard::new();
+        let tail = head + count;
+        shard.register(1, &Vec::from_iter(1..=tail));
+        let first = take(&mut shard, "alice", head);
+        assert_eq!(first, Vec::from_iter(1..=head));
+
+        // Another key with the id of the first drops that one, whose place the last key takes.
+        let mut overwrite = refill(&[]);
+        overwrite.pools[0].one_time_prekeys = OneTimePreKey::samples(2, [head + 1]);
+        assert_eq!(shard.publish(overwrite).added, 1);
+        check(&shard);
+
+        shard.publish(replacement(&[]));
+        check(&shard);
+        let added = Vec::from_iter(101..=100 + count);
+        shard.publish(refill(&added));
+        assert_eq!(take(&mut shard, "carol", count), added, "{head}..{tail}");
+        assert_eq!(take(&mut shard, "alice", head), first, "a retry, {head}..{tail}");
+
+        shard.time += shard.policy.retry_window_ms + 1;
+        shard.batch(Vec::new());
+        check(&shard);
+        let is_last_chunk_open = !tail.is_multiple_of(chunk);
+        assert_eq!(shard.count(Kind::PreKeyChunk), is_last_chunk_open.into(), "{head}..{tail}");
     }
 }
 

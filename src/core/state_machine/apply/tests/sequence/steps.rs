@@ -178,30 +178,73 @@ pub(super) enum List {
 /// Most histories begin with users who have two devices and an access key, and a device list if
 /// they sign. Few would get there by chance, and most rights concern only such users. In some,
 /// a device then changes its key, so that its id can be reclaimed.
+///
+/// Few histories are long enough to take a whole chunk of keys from one pool. So the devices have
+/// usually handed out most of their first chunk already.
 pub(super) fn start() -> impl Strategy<Value = Option<Step>> {
-    let users = vec((weighted(0.6), weighted(0.3)), USERS.len());
+    let users =
+        vec((weighted(0.6), weighted(0.3), prop_oneof![1 => Just(0), 3 => 5..=7u8]), USERS.len());
     let step = (users, select(vec![1, 2, 3, 3])).prop_map(|(users, members)| {
-        let acts = users.into_iter().enumerate().flat_map(|(user, (signs_first, leaves_list))| {
-            let token = Token::Operator;
-            let by = Sender { signer: Signs::Itself, token, signs_first, is_contrary: false };
-            let mut writes = vec![
-                (1, Write::Publish(first_publish(Holder::Usual))),
-                (2, Write::Publish(first_publish(Holder::Usual))),
-                (1, Write::PutAccessKey(0)),
-                (1, Write::PutList(ListOf { list: List::Next, members })),
-            ];
-            if signs_first && leaves_list {
-                writes.push((2, Write::Publish(first_publish(Holder::OtherAuthenticationKey))));
-            }
+        let acts =
+            users.into_iter().enumerate().flat_map(|(user, (signs_first, leaves_list, taken))| {
+                let token = Token::Operator;
+                let by = Sender { signer: Signs::Itself, token, signs_first, is_contrary: false };
+                let mut skew_ms = 0;
+                let mut write = |device, write| {
+                    skew_ms += 1;
+                    Act::Write {
+                        owner: Owner { user, device },
+                        write,
+                        by,
+                        skew_ms,
+                        is_delayed: false,
+                    }
+                };
 
-            writes.into_iter().zip(0..).map(move |((device, write), skew_ms)| {
-                let owner = Owner { user, device };
-                Act::Write { owner, write, by, skew_ms, is_delayed: false }
-            })
-        });
+                let mut acts = Vec::new();
+                if taken > 0 {
+                    acts.extend(
+                        [1, 2].map(|device| write(device, Write::Publish(taken_publish(taken)))),
+                    );
+                    acts.extend((0..taken).map(|number| first_fetch(user, number)));
+                }
+                acts.extend([
+                    write(1, Write::Publish(first_publish(Holder::Usual))),
+                    write(2, Write::Publish(first_publish(Holder::Usual))),
+                    write(1, Write::PutAccessKey(0)),
+                    write(1, Write::PutList(ListOf { list: List::Next, members })),
+                ]);
+                if signs_first && leaves_list {
+                    acts.push(write(
+                        2,
+                        Write::Publish(first_publish(Holder::OtherAuthenticationKey)),
+                    ));
+                }
+                acts
+            });
         Step::Batch { clock_ms: 0, policy: 0, acts: acts.collect() }
     });
     option::weighted(0.7, step)
+}
+
+/// Uploads so many keys to the first pool, which is that of X25519 in most formats.
+fn taken_publish(count: u8) -> Publish {
+    let keys = (0..count).map(|number| Key { id: 10 + u32::from(number), back: None }).collect();
+    let pool = Pool { replace: false, rationed: false, keys, last_resort: None };
+    Publish { pools: vec![Some(pool), None], ..first_publish(Holder::Usual) }
+}
+
+/// Its idempotency key is one that no later act draws.
+fn first_fetch(user: usize, number: u8) -> Act {
+    let idempotency_key = 100 + 10 * user as u8 + number;
+    Act::Fetch {
+        user,
+        devices: None,
+        kinds: KINDS.to_vec(),
+        caller: 0,
+        idempotency_key,
+        require: false,
+    }
 }
 
 fn first_publish(holder: Holder) -> Publish {
