@@ -40,7 +40,7 @@
 //! | `signer`, `token` | authenticate requests |
 //! | `pool`, `race`, `connect`, `tcp`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
 //! | `link`, `metered` | measure the link, so that timeouts count only silence |
-//! | `one_attempt` | is a client without retries, for operators' tools and for a node's own requests |
+//! | `one_attempt` | is a client without retries, for operators' tools and for nodes |
 //! | `runtime/` | has the clocks and tasks of tokio, or of JavaScript |
 
 // The pooled client and the proxy support are those of hyper-util, as in reqwest. reqwest itself

@@ -27,7 +27,7 @@ pub struct OneAttemptClient<C> {
 
 /// Looks up host names before a request, so that a slow DNS server does not use up its timeout.
 pub trait Resolve: Send + Sync {
-    /// Resolves the host of `uri`, or that of its proxy, and remembers the answer for the connector.
+    /// Resolves the host of `uri`, or that of its proxy, and keeps the answer for the connector.
     fn resolve<'a>(&'a self, uri: &'a Uri) -> BoxFuture<'a, io::Result<()>>;
 }
 
@@ -71,8 +71,8 @@ impl<C: Connect + Clone + Send + Sync + 'static> OneAttemptClient<C> {
     }
 
     /// Makes the client return a reply whose status is not 2xx even if its body is too long or
-    /// breaks off. The body is then empty. This is for other people's servers, whose error pages may
-    /// be long.
+    /// breaks off. The body is then empty. This is for other people's servers, whose error pages
+    /// may be long.
     #[must_use]
     pub fn tolerating_unreadable_error_bodies(self) -> Self {
         Self { needs_error_bodies: false, ..self }
@@ -83,7 +83,8 @@ impl<C: Connect + Clone + Send + Sync + 'static> OneAttemptClient<C> {
     ///
     /// # Errors
     ///
-    /// Fails if the host cannot be resolved, or as [`open`](Self::open) and [`read`](Self::read) do.
+    /// Fails if the host cannot be resolved, and in the cases of [`open`](Self::open) and
+    /// [`read`](Self::read).
     pub async fn send(
         &self,
         request: Request<Full<Bytes>>,

@@ -1,5 +1,5 @@
-//! Tests of the [layout of tables](super::tables), both today's and that of release 0.1.0. They take
-//! the number of bytes that a thread has read from Linux.
+//! Tests of the [layout of tables](super::tables), both today's and that of release 0.1.0. Only
+//! Linux tells them how many bytes a thread has read.
 
 use std::fs;
 use std::path::Path;
@@ -38,7 +38,7 @@ fn bytes_read_by(work: impl FnOnce()) -> u64 {
 
 fn key(account: u64, kind: u8, number: u64) -> Vec<u8> {
     let hash = |number: u64| xxhash_rust::xxh3::xxh3_128(&number.to_be_bytes()).to_be_bytes();
-    [&[1][..], &hash(account), &[kind], &hash(account << 32 | number)[..6]].concat()
+    [&[1][..], &hash(account), &[kind], &hash((account << 32) | number)[..6]].concat()
 }
 
 fn used_key(account: u64, number: u64) -> Vec<u8> {
