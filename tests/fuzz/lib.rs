@@ -24,12 +24,11 @@ mod tlog;
 mod wire;
 
 use oncekey_client::fuzzing::trust_record_again;
-use oncekey_raft::fuzzing::Format;
 use oncekey_state_machine::codec::decode_limit;
 use oncekey_types::limits;
 
-pub use crate::target::Target;
 use crate::target::comes_back;
+pub use crate::{peers::PeerExample, target::Target};
 
 const fn target(name: &'static str, run: fn(&[u8]), seeds: fn() -> Vec<Vec<u8>>) -> Target {
     Target { name, run, seeds, claim_bytes: 0 }
@@ -72,15 +71,11 @@ pub const TARGETS: &[Target] = &[
     // Between nodes, and on their disks.
     claims(
         decode_limit(limits::FRAME_MAX_BYTES),
-        target(
-            "peer_frame",
-            |data| peers::run(Format::PEERS, data),
-            || peers::seeds(Format::PEERS),
-        ),
+        target("peer_frame", peers::run_message, peers::messages),
     ),
     claims(
         decode_limit(limits::WAL_RECORD_MAX_BYTES),
-        target("node_file", |data| peers::run(Format::DISK, data), || peers::seeds(Format::DISK)),
+        target("node_file", peers::run_file, peers::files),
     ),
     claims(
         decode_limit(limits::ENTRY_MAX_BYTES),

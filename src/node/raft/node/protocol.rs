@@ -47,6 +47,12 @@ use crate::{
     upkeep::scrubber::{Check, CheckProgress},
 };
 
+/// Lets tests do the same with the type of every request, so that they cannot miss a new one.
+#[cfg(feature = "test-util")]
+pub(crate) trait RequestVisitor {
+    fn visit<R: Request>(&mut self, name: &str);
+}
+
 /// Implements [`Request`] for each row `number: connection, request => reply`.
 macro_rules! requests {
     ($($kind:literal: $class:ident, $request:ident => $reply:ty,)*) => {
@@ -59,22 +65,9 @@ macro_rules! requests {
         /// The name of each request, with its number.
         const NAMES: &[(&str, u8)] = &[$((stringify!($request), $kind)),*];
 
-        /// Decodes a request and encodes it again. Returns `None` if it is invalid.
         #[cfg(feature = "test-util")]
-        pub(crate) fn reencoded_request(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
-            match kind {
-                $($kind => crate::transport::wire::reencoded::<$request>(body),)*
-                _ => None,
-            }
-        }
-
-        /// Decodes a reply and encodes it again. Returns `None` if it is invalid.
-        #[cfg(feature = "test-util")]
-        pub(crate) fn reencoded_reply(kind: u8, body: &[u8]) -> Option<Vec<u8>> {
-            match kind {
-                $($kind => crate::transport::wire::reencoded::<Result<$reply, String>>(body),)*
-                _ => None,
-            }
+        pub(crate) fn visit_requests(visitor: &mut impl RequestVisitor) {
+            $(visitor.visit::<$request>(stringify!($request));)*
         }
     };
 }

@@ -224,7 +224,8 @@ fn a_dispute_is_ignored_if_the_replica_has_moved_away_or_lags_without_having_see
         node.local.has_dissenters = true;
     };
     let move_away = |node: &mut Scenario| {
-        let placement = Placement { current: Replicas::of_voters([N1, N3]), ..Placement::default() };
+        let placement =
+            Placement { current: Replicas::of_voters([N1, N3]), ..Placement::default() };
         let shards = [(node.group, placement)].into();
         node.local.cluster = Arc::new(ClusterState { shards, ..ClusterState::default() });
     };
