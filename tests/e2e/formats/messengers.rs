@@ -131,7 +131,7 @@ fn config(cluster: &Cluster) -> Result<Config> {
     })
 }
 
-fn key() -> StoreSecret {
+pub(super) fn key() -> StoreSecret {
     StoreSecret::Key(StoreKey::from_bytes(&[7; 32]))
 }
 

@@ -5,8 +5,10 @@
 //! past: a test starts itself again in a process whose clock is set back, and nodes, witness and
 //! messengers inherit that clock.
 
+mod fixtures;
 mod messengers;
 mod node;
+mod typescript;
 
 use std::{
     env, fs,
@@ -20,13 +22,13 @@ use anyhow::{Context, Result, ensure};
 use oncekey_local::{Engine, binary};
 use oncekey_types::NodeId;
 
+use self::fixtures::{FIXTURES, released_versions, tar};
 use crate::support::{LIMIT, file, shim};
 
 /// 1 January 2017, in Unix seconds.
 const WRITTEN_AT: u64 = 1_483_228_800;
 const READ_AT: u64 = WRITTEN_AT + 3600;
 
-const FIXTURES: &str = "tests/e2e/fixtures";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const ENGINES: [Engine; 2] = [Engine::Fjall, Engine::Sled];
 
@@ -37,15 +39,9 @@ const TO_READ: &str = "ONCEKEY_TEST_READ";
 #[test]
 fn what_every_version_has_written_means_the_same_to_this_one() -> Result<()> {
     work_in_the_past().unwrap_or_else(|| {
-        let entries = fs::read_dir(file(FIXTURES))?.map(|entry| Ok(entry?.path()));
-        let versions: Vec<_> = entries.collect::<Result<_>>()?;
-        for version in versions.iter().filter(|path| path.is_dir()) {
-            start_again(READ_AT, TO_READ, version)?;
+        for version in released_versions()? {
+            start_again(READ_AT, TO_READ, &file(FIXTURES).join(version))?;
         }
-        ensure!(
-            versions.iter().any(|path| path.ends_with(VERSION)),
-            "version {VERSION} has no fixtures; {FIXTURES}/README.md says how to write them"
-        );
         Ok(())
     })
 }
@@ -157,12 +153,4 @@ async fn read(dir: &Path, archive: &Path) -> Result<()> {
 
 fn archive(version: &Path, engine: Engine) -> PathBuf {
     version.join(format!("{engine}.tar.gz"))
-}
-
-/// Logs are allocated ahead, so unpacked fixtures are mostly zeros.
-fn tar(dir: &Path, archive: &Path, arguments: &[&str]) -> Result<()> {
-    let mut tar = Command::new("tar");
-    tar.current_dir(dir).args(["--gzip", "--file"]).arg(archive).args(arguments);
-    ensure!(tar.status().context("tar cannot be run")?.success(), "{tar:?} failed");
-    Ok(())
 }
