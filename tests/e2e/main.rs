@@ -29,6 +29,8 @@ mod operator;
 mod privacy;
 #[cfg(target_os = "linux")]
 mod production;
+#[cfg(target_os = "linux")]
+mod released;
 mod removed;
 mod restored_log;
 mod rolled_back;

@@ -63,8 +63,13 @@ async fn every_node_can_be_upgraded_from_another_program() -> Result<()> {
     let earlier = env::var_os("ONCEKEY_EARLIER")
         .context("name an earlier program in ONCEKEY_EARLIER, or run `cargo xtask second-tier`")?;
     let earlier = fs::canonicalize(&earlier).with_context(|| format!("no program {earlier:?}"))?;
+    Box::pin(roll_out_from(earlier)).await
+}
+
+/// Takes a cluster of the program `earlier` through a whole upgrade to this one.
+pub(crate) async fn roll_out_from(earlier: PathBuf) -> Result<()> {
     let is_same = fs::read(&earlier)? == fs::read(binary::find()?)?;
-    ensure!(!is_same, "ONCEKEY_EARLIER names the same program");
+    ensure!(!is_same, "{} is the program under test", earlier.display());
 
     let folder = tempfile::tempdir()?;
     let link = folder.path().join("oncekey");
@@ -123,7 +128,15 @@ impl Rollout {
         self.expect_rules_of(Release::Earlier).await?;
         self.restart(SECOND, Release::Earlier).await?;
         wait_for_summary(&self.cluster, "is held back by node 2: upgrade").await?;
-        self.restart(SECOND, Release::Later).await?;
+
+        // Without a later node, the earlier program must serve from what the later one has written.
+        self.restart(THIRD, Release::Earlier).await?;
+        self.restart(FIRST, Release::Earlier).await?;
+        self.expect_rules_of(Release::Earlier).await?;
+
+        for node in [FIRST, SECOND, THIRD] {
+            self.restart(node, Release::Later).await?;
+        }
         wait_for_summary(&self.cluster, "can be downgraded").await
     }
 

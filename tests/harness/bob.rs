@@ -40,10 +40,15 @@ impl Bob {
     pub async fn publish(cluster: &Cluster, name: &str, devices: u32, keys: usize) -> Result<Self> {
         let (recorder, issuer) = (cluster.recorder().clone(), cluster.issuer().cloned());
         let bob = Self::at(&cluster.endpoints(), name, devices, recorder, issuer)?;
-        for device in &bob.devices {
+        bob.publish_keys(keys).await?;
+        Ok(bob)
+    }
+
+    pub(crate) async fn publish_keys(&self, keys: usize) -> Result<()> {
+        for device in &self.devices {
             retry(async || device.publish(keys).await).await.context("a device cannot publish")?;
         }
-        Ok(bob)
+        Ok(())
     }
 
     /// A user with one device and a signed device list, without which no client accepts a bundle.

@@ -16,10 +16,12 @@ pub mod later_version;
 pub mod leaving;
 pub mod program;
 mod recorded;
+pub mod released;
 mod report;
 pub mod shim;
 pub mod simulate;
 pub mod support;
+pub mod traffic;
 pub mod volumes;
 pub mod workload;
 

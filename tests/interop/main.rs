@@ -18,6 +18,7 @@ mod opaque;
 mod openmls;
 mod prekeys_js;
 mod proxies;
+mod released;
 mod s3;
 mod status_page;
 mod support;

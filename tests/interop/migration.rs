@@ -22,6 +22,11 @@ const DRIVER: &str = "/usr/share/gocode/src/github.com/lib/pq";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Go, PostgreSQL, Node.js and libsignal"]
 async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<()> {
+    run(&file("")).await
+}
+
+/// Follows the pages of `repository`, with its example backend and its script.
+pub(crate) async fn run(repository: &Path) -> Result<()> {
     ensure!(Path::new(DRIVER).is_dir(), "lib/pq is not installed; run `cargo xtask setup`");
     let go = installed("go")?;
     let mut postgres = Postgres::start().await?;
@@ -29,14 +34,15 @@ async fn a_messenger_moves_in_from_postgresql_and_loses_no_message() -> Result<(
     let mut cluster = oncekey_harness::builder().shards(2).authenticated().start().await?;
     let backups = cluster.dir().join("backups").display().to_string();
     let setting = json!({
-        "repository": file(""),
+        "repository": repository,
         "go": go,
         "driver": DRIVER,
         "postgres": postgres.variables(),
         "backendKey": cluster.backend_key().context("the cluster has no backend key")?,
     });
 
-    let mut script = Script::start("migration.mjs", "libsignal", &cluster.endpoints()).await?;
+    let mut script =
+        Script::start_from(repository, "migration.mjs", "libsignal", &cluster.endpoints()).await?;
     while let Some(request) = script.next_request().await? {
         let mut answer = String::new();
         match Vec::from_iter(request.iter().map(String::as_str))[..] {

@@ -5,6 +5,7 @@ mod container;
 mod import;
 mod operate;
 mod page;
+mod released;
 mod shell;
 mod tutorial;
 

@@ -78,6 +78,15 @@ impl Page {
         Ok(Self { examples })
     }
 
+    /// Lets the output have more fields in its JSON objects than the page shows, as that of a later
+    /// version may.
+    pub(super) fn allow_new_fields(&mut self) {
+        for output in self.examples.iter_mut().filter_map(|example| example.output.as_mut()) {
+            let after_fields = output.replace('}', "…}").replace('\n', "…\n");
+            *output = after_fields.replace('{', "{…").replace(',', ",…");
+        }
+    }
+
     /// Removes the first example that contains `words`, and returns it.
     pub(super) fn take(&mut self, words: &str) -> Result<Example> {
         let index = self.examples.iter().position(|example| example.script.contains(words));

@@ -67,7 +67,7 @@ pub(super) async fn start_cluster(
 }
 
 /// Runs the page's blocks in one shell, because they share variables, and checks their output.
-async fn run_examples(shell: &Shell, page: &Page, base: u16) -> Result<()> {
+pub(super) async fn run_examples(shell: &Shell, page: &Page, base: u16) -> Result<()> {
     let mut script = String::new();
     for (index, example) in page.examples.iter().enumerate() {
         let commands = with_ports(&example.script, base);
@@ -97,13 +97,21 @@ async fn the_four_calls_print_what_the_page_shows() -> Result<()> {
 
 /// Runs the blocks of `page` while the command `cluster` runs.
 async fn run_beside(cluster: &str, page: &Page) -> Result<()> {
+    with_cluster(cluster, async |shell, base| run_examples(shell, page, base).await).await
+}
+
+/// Gives `work` the reader's shell and the base port, while the command `cluster` runs.
+pub(super) async fn with_cluster(
+    cluster: &str,
+    work: impl AsyncFnOnce(&Shell, u16) -> Result<()>,
+) -> Result<()> {
     installed("curl")?;
     installed("jq")?;
     let base = free_base_port()?;
     let shell = Shell::new()?;
     let (mut dev, _) = start_cluster(&shell, cluster, base).await?;
 
-    let outcome = run_examples(&shell, page, base).await;
+    let outcome = work(&shell, base).await;
 
     dev.signal(Signal::INT)?;
     dev.wait(LIMIT).await?;

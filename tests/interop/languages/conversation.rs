@@ -24,9 +24,18 @@ struct Conversation {
 }
 
 pub(super) async fn run(languages: &[Language]) -> Result<()> {
+    let mut cluster = start_cluster().await?;
+    run_at(&mut cluster, languages).await?;
+    cluster.finish().await
+}
+
+pub(crate) async fn start_cluster() -> Result<Cluster> {
     let nodes = oncekey_harness::builder().shards(1).regions(Regions::continents()?);
-    let mut cluster = nodes.authenticated().set("http.allowed_origins", vec!["*"]).start().await?;
-    let mut chat = Conversation::start(&cluster, languages).await?;
+    nodes.authenticated().set("http.allowed_origins", vec!["*"]).start().await
+}
+
+pub(crate) async fn run_at(cluster: &mut Cluster, languages: &[Language]) -> Result<()> {
+    let mut chat = Conversation::start(cluster, languages).await?;
 
     // The clients fetch the bundles for their first texts while the other nodes elect a leader.
     let leader = cluster.leader_of(&"rust".parse()?).await?;
@@ -40,7 +49,7 @@ pub(super) async fn run(languages: &[Language]) -> Result<()> {
     chat.carry().await?;
     chat.everybody_writes("unsent").await?;
     try_join_all(chat.devices.iter_mut().map(async |device| {
-        device.restart(&cluster).await?;
+        device.restart(cluster).await?;
         device.fails(&["open", "wrong"], "Locked").await?;
         device.call(OPEN).await?;
         device.fails(&["send", "first", "another text", "rust"], "MessageIdReused").await
@@ -48,12 +57,10 @@ pub(super) async fn run(languages: &[Language]) -> Result<()> {
     .await?;
     chat.deliver().await?;
 
-    chat.pair(&cluster, languages[languages.len() - 1]).await?;
+    chat.pair(cluster, languages[languages.len() - 1]).await?;
     chat.everybody_writes("last").await?;
     chat.deliver().await?;
-    chat.compare_safety_numbers().await?;
-    drop(chat);
-    cluster.finish().await
+    chat.compare_safety_numbers().await
 }
 
 impl Conversation {

@@ -1,9 +1,9 @@
 //! The packages for other languages, against real nodes. `cargo xtask languages` installs them into
 //! empty projects, and runs these tests. The modules `python` and `swift` have tasks of their own.
 
-mod conversation;
+pub(crate) mod conversation;
 mod participant;
-mod projects;
+pub(crate) mod projects;
 mod web;
 
 use anyhow::Result;

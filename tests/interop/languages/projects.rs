@@ -14,8 +14,10 @@ use crate::support::file;
 pub(super) const PROGRAM_LIMIT: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Language {
+pub(crate) enum Language {
     Python,
+    /// The package of the last release, with the programs of its commit.
+    ReleasedPython,
     Kotlin,
     Swift,
     Node,
@@ -27,6 +29,7 @@ impl Language {
     pub(super) fn user(self) -> &'static str {
         match self {
             Self::Python => "python",
+            Self::ReleasedPython => "released-python",
             Self::Kotlin => "kotlin",
             Self::Swift => "swift",
             Self::Node => "node",
@@ -43,6 +46,10 @@ impl Language {
             Self::Python => {
                 &[&path("python/venv/bin/python"), &path(&format!("python/{program}.py"))]
             }
+            Self::ReleasedPython => &[
+                &path("released-python/venv/bin/python"),
+                &path(&format!("released-python/{program}.py")),
+            ],
             Self::Kotlin => &["java", "-XX:TieredStopAtLevel=1", "-cp", &path("kotlin/*"), program],
             Self::Swift => {
                 &["swift", "run", "--skip-build", "--package-path", &path("swift"), program]
@@ -60,7 +67,7 @@ pub(super) fn token(cluster: &Cluster, user: &str) -> Result<String> {
     Ok(cluster.issuer().context("the cluster has no issuer")?.token(&Claims::new(user)))
 }
 
-pub(super) async fn run_readme(language: Language) -> Result<()> {
+pub(crate) async fn run_readme(language: Language) -> Result<()> {
     let cluster = oncekey_harness::builder().nodes(1).start().await?;
     let printed = output(language.command("readme")?.env("NODE", &cluster.endpoints()[0])).await?;
     // Each README has users of its own, so that a reader can try them all at one cluster.
@@ -71,7 +78,7 @@ pub(super) async fn run_readme(language: Language) -> Result<()> {
 
 /// Runs a `program` that tries what is particular to its language, against a node with TLS, tokens
 /// and a transparency log.
-pub(super) async fn run_checks(language: Language, program: &str) -> Result<()> {
+pub(crate) async fn run_checks(language: Language, program: &str) -> Result<()> {
     let nodes = oncekey_harness::builder().nodes(1).shards(1);
     let cluster = nodes.tls().authenticated().witnessed(None).start().await?;
     let authority = cluster.certs().context("the cluster has no certificates")?.file("ca.pem");

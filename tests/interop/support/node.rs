@@ -90,9 +90,22 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) async fn start(name: &str, guide: &str, endpoints: &[String]) -> Result<Self> {
+        Self::start_from(&file(""), name, guide, endpoints).await
+    }
+
+    /// Like [`start`](Self::start), with the script as `repository` has it.
+    pub(crate) async fn start_from(
+        repository: &Path,
+        name: &str,
+        guide: &str,
+        endpoints: &[String],
+    ) -> Result<Self> {
         let project = Project::new(guide).await?;
         for name in [name, "support.mjs"] {
-            fs::copy(file("tests/interop/clients").join(name), project.path().join(name))?;
+            fs::copy(
+                repository.join("tests/interop/clients").join(name),
+                project.path().join(name),
+            )?;
         }
         let mut node = project.node(name, endpoints)?;
         let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
