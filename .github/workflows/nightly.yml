@@ -33,6 +33,9 @@ jobs:
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
+        with:
+          # `.ci/run all` builds the last release from the history.
+          fetch-depth: 0
       - uses: ./.github/actions/prepare
       - run: ${{ matrix.run }}
       - uses: actions/upload-artifact@v4

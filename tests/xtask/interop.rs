@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use crate::{
     not_run::NotRun,
     shell::{Run as _, command},
+    targets::RELEASED_TESTS,
 };
 
 /// The modules of tests that `.ci/run` keeps: the four calls behind a backend, and our package for
@@ -49,5 +50,6 @@ pub(crate) fn tests() -> Command {
     let mut cargo = command("cargo test --locked --workspace --test interop -- --include-ignored");
     // Browsers and Kubernetes need more of the machine than other tests.
     cargo.arg("--test-threads=4");
+    cargo.arg(format!("--skip={}", RELEASED_TESTS));
     cargo
 }

@@ -74,13 +74,24 @@ fn install_all_but_swift(build: Build) -> Result<()> {
     install_web(build.profile)
 }
 
-fn install_python(build: Build) -> Result<()> {
-    let project = project("python")?;
+pub(crate) fn install_python(build: Build) -> Result<()> {
+    let project = empty_folder(Path::new(PROJECTS).join("python"))?;
     let wheel = python::build(build, &project)?;
-    let readme = readme("python", r#"os.environ["NODE"]"#)?;
+    install_wheel(root(), &wheel, &project)
+}
+
+pub(crate) fn install_released_python(repository: &Path, wheel: &Path) -> Result<()> {
+    let project = empty_folder(Path::new(PROJECTS).join("released-python"))?;
+    install_wheel(repository, wheel, &project)
+}
+
+/// Installs `wheel` into `project`, with the programs that `repository` has for it.
+fn install_wheel(repository: &Path, wheel: &Path, project: &Path) -> Result<()> {
+    copy_folder(repository.join("tests/interop/languages/python"), project)?;
+    let readme = readme_of(repository, "python", r#"os.environ["NODE"]"#)?;
     fs::write(project.join("readme.py"), format!("import os\n{readme}"))?;
-    command("python3 -m venv --without-pip venv").current_dir(&project).run()?;
-    command("pip --python venv install --quiet --no-index").arg(wheel).current_dir(&project).run()
+    command("python3 -m venv --without-pip venv").current_dir(project).run()?;
+    command("pip --python venv install --quiet --no-index").arg(wheel).current_dir(project).run()
 }
 
 /// The wheel promises types, so programs that use it must pass a type checker.
@@ -125,8 +136,12 @@ fn project(language: &str) -> Result<PathBuf> {
 
 /// The program in a README, with the expression `node` in place of the nodes of `oncekey dev`.
 pub(crate) fn readme(language: &str, node: &str) -> Result<String> {
+    readme_of(root(), language, node)
+}
+
+fn readme_of(repository: &Path, language: &str, node: &str) -> Result<String> {
     let text =
-        fs::read_to_string(root().join("src/sdk/bindings").join(language).join("README.md"))?;
+        fs::read_to_string(repository.join("src/sdk/bindings").join(language).join("README.md"))?;
     let block = text.split("```").find(|block| block.contains(DEV_NODE));
     let program = block.and_then(|block| block.strip_prefix(language));
     let program = program.with_context(|| format!("the README for {language} has no program"))?;

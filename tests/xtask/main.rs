@@ -9,6 +9,7 @@
 mod arm64;
 mod book;
 mod checks;
+mod compatibility;
 mod compiler;
 mod coverage;
 mod glibc;
@@ -21,6 +22,7 @@ mod platforms;
 mod quick;
 mod recording;
 mod release;
+mod scripts;
 mod second_tier;
 mod setup;
 mod shell;
@@ -65,6 +67,8 @@ const TASKS: &[Task] = &[
         about: "Build the documentation of the crates, which checks its links" },
     Task { name: "bindings", run: languages::lint_native,
         about: "Compile the library for Python, Kotlin and Swift, and run clippy on it" },
+    Task { name: "scripts", run: scripts::run,
+        about: "Lint new files in Python, JavaScript, TypeScript, shell and Go, and check their types" },
     Task { name: "second-tier", run: second_tier::run,
         about: "Run our own tests that `cargo test` leaves out: they need time, test hooks or root" },
     Task { name: "soak-slice", run: soak::run_slice,
@@ -100,6 +104,10 @@ const TASKS: &[Task] = &[
         about: "Compile the client library for WebAssembly, and run clippy on it" },
     Task { name: "languages", run: languages::run,
         about: "Test the packages for Python, Kotlin, Node.js and browsers, in one conversation" },
+    Task { name: "last-release", run: compatibility::last_release::build,
+        about: "Build the last release's program and wheel from the history, into target/released" },
+    Task { name: "compatibility", run: compatibility::run,
+        about: "Test against the last release: an upgrade, its backup, its Python client, its pages" },
 
     Task { name: "setup-extra", run: setup::run_extra,
         about: "Like `setup-all`, and install what the remaining tasks need, except Swift" },

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use crate::{
     not_run::NotRun,
     shell::{Run as _, command, is_root, target_dir},
-    targets::{self, Kind, Target},
+    targets::{self, Kind, RELEASED_TESTS, Target},
 };
 
 /// The crates whose tests have tasks of their own.
@@ -23,14 +23,14 @@ const MOUNTING_TESTS: [&str; 2] = [
 ];
 
 pub(crate) fn run() -> Result<NotRun> {
-    // No earlier release is at hand, so the test of an upgrade starts from the demo's program. It
-    // is copied, because cargo puts the program with the test hooks at the same path.
+    // The last release needs the history, so here the test of an upgrade starts from the demo's
+    // program. It is copied, because cargo puts the program with the test hooks at the same path.
     let earlier = target_dir().join("debug/oncekey-earlier");
     command("cargo build --locked").run()?;
     fs::copy(target_dir().join("debug/oncekey"), &earlier).context("cannot copy the program")?;
 
     // `many_users` only writes a backup for cluster/sizing.sh.
-    let mut skipped = vec!["backup::verify::tests::many_users"];
+    let mut skipped = vec!["backup::verify::tests::many_users", RELEASED_TESTS];
     let mut not_run = Vec::new();
     if !is_root()? || !cfg!(target_os = "linux") {
         skipped.extend(MOUNTING_TESTS);

@@ -2,8 +2,8 @@
 //! `setup-extra` for the release and the other nightly tasks. Each includes the one before it.
 //!
 //! Debian's packages go into the system, rustup's targets into the toolchain, and the advisory
-//! database into cargo's home. The compiler of TypeScript goes into the `node_modules` of our npm
-//! packages, and everything else into `target`.
+//! database into cargo's home. The compiler of TypeScript and ESLint go into the `node_modules` of
+//! our npm packages, and everything else into `target`.
 
 use std::{fs, path::Path, process::Command};
 
@@ -17,7 +17,10 @@ use crate::{
     not_run::NotRun,
     packages::{LINUX_ARM64, LINUX_X86_64, kotlin},
     platforms,
-    shell::{GO, KOTLIN, Run as _, TOOLS, VENV, command, is_installed, is_root, root},
+    shell::{
+        GO, KOTLIN, LINTERS, Run as _, SHELLCHECK, TOOLS, VENV, command, is_installed, is_root,
+        root,
+    },
 };
 
 /// This file exists if the last `setup-all` has downloaded the advisory database.
@@ -60,7 +63,7 @@ const PROGRAMS_OF_ALL: &[(&str, &str)] = &[
 ];
 
 /// Where Debian puts the PostgreSQL driver that the example backend in Go uses.
-const GO_POSTGRES_DRIVER: &str = "/usr/share/gocode/src/github.com/lib/pq";
+pub(crate) const GO_POSTGRES_DRIVER: &str = "/usr/share/gocode/src/github.com/lib/pq";
 
 const EXTRA_PROGRAMS: &[(&str, &str)] = &[("qemu-aarch64", "qemu-user"), ("readelf", "binutils")];
 
@@ -88,6 +91,7 @@ pub(crate) fn run() -> Result<NotRun> {
     pip_install()?.args(["--requirement", "tests/xtask/requirements.txt"]).run()?;
     // Debian's Go is too old for the example backend.
     conda(GO)?.args(["--no-deps", "go=1.26.3"]).run()?;
+    conda(SHELLCHECK)?.arg("shellcheck=0.11.0").run()?;
     Ok(not_run)
 }
 
@@ -196,11 +200,13 @@ fn debian_packages(packages: &[&str]) -> Result<()> {
 }
 
 /// Installs libsignal, a library of MLS and an OpenID provider, which tests in `tests/interop` run,
-/// and the compiler of TypeScript.
+/// the compiler of TypeScript, and ESLint.
 fn npm_packages() -> Result<()> {
     // Debian 12 has Node.js 18, with which the tests would fail only at the end of `.ci/run`.
-    let version = command("node --print parseInt(process.versions.node)").read()?;
-    ensure!(version.parse::<u32>()? >= 20, "Node.js {version} is too old; install 20 or later");
+    let version = command("node --print process.versions.node").read()?;
+    let numbers: Vec<u32> = version.split('.').filter_map(|part| part.parse().ok()).collect();
+    // ESLint needs the minor version.
+    ensure!(numbers >= vec![20, 19], "Node.js {version} is too old; install 20.19 or later");
 
     let (from, to) = (root().join("tests/interop/clients"), root().join("target/clients"));
     fs::create_dir_all(&to)?;
@@ -208,7 +214,8 @@ fn npm_packages() -> Result<()> {
         fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
     }
     command("npm ci --no-fund --no-audit --prefix target/clients").run()?;
-    command("npm ci --no-fund --no-audit --prefix src/sdk/prekeys_js").run()
+    command("npm ci --no-fund --no-audit --prefix src/sdk/prekeys_js").run()?;
+    command("npm ci --no-fund --no-audit --prefix").arg(LINTERS).run()
 }
 
 fn pip_install() -> Result<Command> {

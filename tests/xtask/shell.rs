@@ -18,6 +18,12 @@ pub(crate) const KOTLIN: &str = "target/kotlin";
 /// The folder into which `setup` installs Go.
 pub(crate) const GO: &str = "target/go";
 
+/// The folder into which `setup` installs ShellCheck.
+pub(crate) const SHELLCHECK: &str = "target/shellcheck";
+
+/// The folder with the configurations of the scripts' linters. `setup` installs its npm packages.
+pub(crate) const LINTERS: &str = "tests/xtask/scripts";
+
 /// The folder into which `setup-all` installs Gradle, actionlint, cargo-llvm-cov and mdBook.
 pub(crate) const TOOLS: &str = "target/tools";
 
@@ -94,6 +100,7 @@ fn search_path() -> Vec<PathBuf> {
     let mut folders = vec![
         root().join(VENV).join("bin"),
         root().join(GO).join("bin"),
+        root().join(SHELLCHECK).join("bin"),
         root().join(TOOLS).join("bin"),
         root().join(KOTLIN).join("libexec/kotlin/bin"),
     ];

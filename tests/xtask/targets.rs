@@ -16,6 +16,9 @@ use crate::shell::{Run as _, command, root};
 /// their build.
 pub(crate) const REUSE_BUILD: &str = "--package=oncekey-smoke";
 
+/// The modules of tests that need the last release. Only the task `compatibility` runs them.
+pub(crate) const RELEASED_TESTS: &str = "released::";
+
 /// What cargo compiles into one test program.
 #[derive(Debug)]
 pub(crate) struct Target {
