@@ -27,7 +27,12 @@ async fn its_python_client_does_what_its_readme_says() -> Result<()> {
 async fn its_python_client_talks_to_todays_clients() -> Result<()> {
     let mut cluster = conversation::start_cluster().await?;
     let traffic = Traffic::of(&cluster, "traffic").await?;
-    traffic.check_during(conversation::run_at(&mut cluster, &[ReleasedPython, Python])).await?;
+    let talk = async {
+        conversation::first_contact(&cluster, ("ann", ReleasedPython), ("ben", Python)).await?;
+        conversation::first_contact(&cluster, ("cat", Python), ("dan", ReleasedPython)).await?;
+        conversation::run_at(&mut cluster, &[ReleasedPython, Python]).await
+    };
+    traffic.check_during(talk).await?;
     cluster.finish().await
 }
 

@@ -63,18 +63,42 @@ pub(crate) async fn run_at(cluster: &mut Cluster, languages: &[Language]) -> Res
     chat.compare_safety_numbers().await
 }
 
+/// The `sender` fetches a bundle and writes, and the `recipient` must read that very envelope. In a
+/// conversation, a handshake that fails goes unnoticed, because the other side begins one, too.
+pub(crate) async fn first_contact(
+    cluster: &Cluster,
+    sender: (&'static str, Language),
+    recipient: (&'static str, Language),
+) -> Result<()> {
+    let mut sender = Participant::new(sender.0, 1, Some(sender.1))?;
+    let mut recipient = Participant::new(recipient.0, 1, Some(recipient.1))?;
+    register(&mut sender, cluster).await?;
+    register(&mut recipient, cluster).await?;
+
+    let left_out = sender.call(&["send", "first", "hello", recipient.user]).await?;
+    ensure!(left_out.is_empty(), "{} cannot write to {left_out:?}", sender.user);
+    for [_, envelope] in sender.call(&["outbox"]).await?.as_chunks().0 {
+        recipient.call(&["receive", envelope]).await?;
+    }
+
+    let inbox = recipient.call(&["inbox"]).await?;
+    ensure!(inbox == [format!("{}: hello", sender.user)], "{} reads {inbox:?}", recipient.user);
+    Ok(())
+}
+
+async fn register(device: &mut Participant, cluster: &Cluster) -> Result<()> {
+    device.restart(cluster).await?;
+    device.call(OPEN).await?;
+    device.call(&["sync"]).await.map(drop)
+}
+
 impl Conversation {
     async fn start(cluster: &Cluster, languages: &[Language]) -> Result<Self> {
         let others =
             languages.iter().map(|language| Participant::new(language.user(), 1, Some(*language)));
         let mut devices =
             others.chain([Participant::new("rust", 1, None)]).collect::<Result<Vec<_>>>()?;
-        try_join_all(devices.iter_mut().map(async |device| {
-            device.restart(cluster).await?;
-            device.call(OPEN).await?;
-            device.call(&["sync"]).await
-        }))
-        .await?;
+        try_join_all(devices.iter_mut().map(|device| register(device, cluster))).await?;
         let users = devices.iter().map(|device| device.user).collect();
         Ok(Self { users, devices, expected: Vec::new() })
     }
