@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::atomic::Ordering, time::Duration};
 
-use oncekey_harness::{simulate::DIED_WITHOUT_STATE, workload::RetryWindow};
+use oncekey_harness::{
+    simulate::{DIED_WITHOUT_STATE, RELAPSE},
+    workload::RetryWindow,
+};
 use oncekey_types::NodeId;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
@@ -55,6 +58,13 @@ const DIES_WITHOUT_STATE_EVERY: u32 = 20;
 /// Changing operations of a disk within which it is made to stop.
 const OPERATIONS_MAX: u64 = 12;
 
+/// One in so many nodes that were killed or cut off die again while they catch up.
+const RELAPSE_EVERY: u32 = 3;
+/// Such a node dies in one of so many steps in which its log has writes waiting.
+const RELAPSES_WHILE_WRITING_EVERY: u32 = 6;
+/// It is spared if that has not happened so long after its return.
+const RELAPSE_WITHIN: Duration = Duration::from_secs(3);
+
 /// A fault follows one in so many steps of a split.
 const STRIKE_EVERY: u32 = 2;
 /// Longest time between the step and the fault, besides a round trip. With near nodes, a round
@@ -93,6 +103,8 @@ pub(crate) struct Faults {
     next_state_fault: Duration,
     /// The last node whose disk was made tight, until it has died without its state.
     tight: Option<NodeId>,
+    /// The node that is to die while it catches up, and when it returns.
+    relapsing: Option<(NodeId, Duration)>,
     next_loss: Duration,
     /// The node that is about to lose its state, and when.
     losing: Option<(NodeId, Duration)>,
@@ -119,6 +131,7 @@ impl Faults {
             outage: None,
             next_loss: within(LOSS_EVERY_MS),
             tight: None,
+            relapsing: None,
             losing: None,
             next_state_fault: within(STATE_FAULT_EVERY_MS),
             next_kill: within(0..=plan.kill_every_max_ms),
@@ -142,6 +155,7 @@ impl Faults {
         self.grow(world, now);
         self.follow_split(world, now);
         self.follow_deletion(world);
+        self.follow_return(world, now);
         if self.plan.has(Kind::StaleLeader) {
             self.keep_leaders_stale(world, now);
         }
@@ -159,6 +173,7 @@ impl Faults {
             if let Some(id) = world.living().choose(&mut self.rng).copied() {
                 let until = now + self.draw_ms(OUTAGE_MS);
                 self.outage = Some((id, until));
+                self.plan_relapse(id, until);
                 self.shorten_logs(world, id, until);
                 self.tighten_disk(world, id);
                 self.begin(world, Damage::Link(LinkFault::Outage(Host::Node(id))), until);
@@ -300,6 +315,29 @@ impl Faults {
         }
     }
 
+    /// Sometimes lets the node `id`, which `returns` at that time, die while it catches up.
+    fn plan_relapse(&mut self, id: NodeId, returns: Duration) {
+        if self.relapsing.is_none() && self.rng.random_ratio(1, RELAPSE_EVERY) {
+            self.relapsing = Some((id, returns));
+        }
+    }
+
+    /// Takes a node down that has just returned, between two writes to its log. Other kills hit
+    /// leaders, whose logs have little waiting.
+    fn follow_return(&mut self, world: &mut World, now: Duration) {
+        self.relapsing.take_if(|(_, returns)| now > *returns + RELAPSE_WITHIN);
+        let Some((id, _)) = self.relapsing.filter(|(_, returns)| now >= *returns) else { return };
+
+        let is_due = self.rng.random_ratio(1, RELAPSES_WHILE_WRITING_EVERY)
+            && self.may_kill(world)
+            && world.node(id).is_some_and(|node| node.status().wal.queued_bytes > 0);
+        if is_due {
+            self.relapsing = None;
+            world.event(RELAPSE, Some(id), "");
+            self.kill(world, id);
+        }
+    }
+
     /// Replaces `old`, unless another machine is on its way. A run has one replacement.
     fn replace(&mut self, world: &mut World, old: NodeId) {
         if world.replace(old) {
@@ -327,13 +365,14 @@ impl Faults {
         true
     }
 
-    /// Takes down `leader` in one of the ways that this run has, if it has any.
-    fn kill(&mut self, world: &mut World, leader: NodeId) {
+    /// Takes down `victim` in one of the ways that this run has, if it has any.
+    fn kill(&mut self, world: &mut World, victim: NodeId) {
         let Some(death) = self.draw_kind(&DEATHS) else { return };
         let back_after = self.draw_ms(20..=DOWN_MAX_MS);
-        self.stopping.remove(&leader);
+        self.stopping.remove(&victim);
+        self.plan_relapse(victim, world.now() + back_after);
         match death {
-            Kind::Kill => world.kill(leader, back_after, ""),
+            Kind::Kill => world.kill(victim, back_after, ""),
             Kind::PowerCut if self.rng.random_ratio(1, 5) => {
                 world.event("power_cut_all", None, "");
                 self.stopping.clear();
@@ -342,12 +381,12 @@ impl Faults {
                     world.power_cut(id, back_after, self.rng.random(), "all");
                 }
             }
-            Kind::PowerCut => world.power_cut(leader, back_after, self.rng.random(), ""),
+            Kind::PowerCut => world.power_cut(victim, back_after, self.rng.random(), ""),
             _ => {
-                let Some(machine) = world.machine(leader) else { return };
+                let Some(machine) = world.machine(victim) else { return };
                 let log = &machine.disks.log;
                 log.crash_at(log.operations() + self.rng.random_range(0..OPERATIONS_MAX));
-                self.stopping.insert(leader);
+                self.stopping.insert(victim);
             }
         }
     }

@@ -21,6 +21,7 @@ mod run;
 mod splits;
 mod stale_leader;
 mod sweeps;
+mod thresholds;
 mod trace;
 mod witness;
 mod workload;
@@ -115,6 +116,7 @@ fn simulate(arguments: Arguments) -> Result<bool> {
     let plan = Plan::draw(arguments.seed, Duration::from_secs(arguments.seconds));
     // Also a run that never ends should say what it is about.
     writeln!(io::stderr(), "seed {}: {plan}", plan.seed)?;
+    thresholds::vary(plan.seed);
     // The folder is created first, because a name that another run has taken would cost random
     // numbers.
     let folder = tempfile::tempdir()?;

@@ -107,10 +107,6 @@ pub const WAL_RECORD_MAX_BYTES: usize = ENTRY_MAX_BYTES + 64 * 1024;
 pub const WAL_APPEND_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Length of a vote, a committed position or a purge marker in the write-ahead log in bytes.
 pub const GROUP_STATE_MAX_BYTES: usize = 4 * 1024;
-/// Queued commands of one shard on a node. Above this limit, the node refuses commands.
-pub const PROPOSAL_QUEUE_MAX: usize = 8 * 1024;
-/// Total encoded length of the queued commands of one shard on a node in bytes.
-pub const PROPOSAL_QUEUE_MAX_BYTES: usize = 16 * ENTRY_MAX_BYTES;
 /// Fetches that a shard remembers for retries. Above this limit, the oldest are forgotten early.
 /// Enough for ten minutes with 28,000 fetches per second.
 pub const IDEMPOTENT_FETCHES_PER_SHARD_MAX: u64 = 1 << 24;

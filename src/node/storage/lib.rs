@@ -59,8 +59,8 @@
 //! code runs on a simulated disk that loses unsynced writes. [`SimDisks`] adds a simulated engine,
 //! for the simulator.
 //!
-//! [`metrics`] and [`failpoint`] also serve `oncekey-raft` and the server. They are here because
-//! this is the lowest crate that needs them.
+//! [`metrics`], [`failpoint`] and [`threshold`] also serve `oncekey-raft` and the server. They are
+//! here because this is the lowest crate that needs them.
 //!
 //! # What is left out
 //!
@@ -75,6 +75,7 @@ pub mod failpoint;
 pub mod metrics;
 mod sim_disks;
 pub mod state;
+pub mod threshold;
 pub mod wal;
 
 pub use sim_disks::SimDisks;

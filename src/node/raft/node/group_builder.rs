@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use oncekey_storage::{failpoint, state::ShardStore};
+use oncekey_storage::{failpoint, state::ShardStore, threshold::Threshold};
 use oncekey_types::ShardId;
 use openraft::{ConfigError, SnapshotPolicy, errors::RaftError};
 use tokio::{
@@ -47,6 +47,9 @@ use crate::{
     },
     transport::pool::PeerPool,
 };
+
+/// The most entries in one append to a follower.
+static APPEND_ENTRIES_MAX: Threshold = Threshold::new("appended entries", 256).lowered_to(4);
 
 /// Holds what all groups of a node share, so that more groups can start while the node runs.
 pub(crate) struct GroupBuilder {
@@ -313,7 +316,7 @@ fn raft_config(config: &NodeConfig) -> Result<openraft::Config, StartError> {
         heartbeat_interval: 3_000,
         election_timeout_min: 5_000,
         election_timeout_max: 10_000,
-        max_payload_entries: 256,
+        max_payload_entries: APPEND_ENTRIES_MAX.get() as u64,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.log_entries_max),
         // openraft must not purge by itself. Only `upkeep::purge` knows which entries followers still
         // need.

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use oncekey_state_machine::VerifiedScan;
-use oncekey_storage::state::ShardView;
+use oncekey_storage::{state::ShardView, threshold::Threshold};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The bytes of records that are read between two pauses.
-const STEP_BYTES: u64 = 4 << 20;
+static STEP_BYTES: Threshold = Threshold::new("scrub step bytes", 4 << 20).lowered_to(16 << 10);
 /// The longest pause. A pause is proportional to the step before it, but a very long step probably
 /// means only that the process or the disk had stalled.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -138,7 +138,7 @@ fn read_some(
     view: &ShardView,
 ) -> Result<(u64, Option<VerifiedScan>), BoxError> {
     let mut bytes = 0;
-    while bytes < STEP_BYTES {
+    while bytes < STEP_BYTES.get() as u64 {
         let Some((key, value)) = scan.next(&Records(view))? else { return Ok((bytes, None)) };
         bytes += (key.len() + value.len()) as u64;
     }

@@ -226,7 +226,7 @@ impl Applier {
 
         let skipped = self.header.next_index()..self.next_from_raft;
         if !skipped.is_empty() {
-            let entries = log.read(skipped.clone(), READ_MAX_BYTES)?;
+            let entries = log.read(skipped.clone(), READ_MAX_BYTES.get())?;
             if entries.first().is_none_or(|first| first.log_id.index != skipped.start) {
                 // The log was purged meanwhile, so the repair needs a newer snapshot.
                 return Ok(false);

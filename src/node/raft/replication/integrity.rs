@@ -28,7 +28,7 @@ use std::{
 };
 
 use oncekey_state_machine::{ApplyFault, Checksum};
-use oncekey_storage::state::EngineError;
+use oncekey_storage::{state::EngineError, threshold::Threshold};
 use oncekey_types::{NodeId, ShardId};
 use parking_lot::Mutex;
 use tokio::{
@@ -44,7 +44,8 @@ use crate::{
 
 /// The number of entries whose checksums a replica remembers. A replica that lags by more is
 /// compared when it has caught up.
-const HISTORY_ENTRIES: usize = 16 * 1024;
+static HISTORY_ENTRIES: Threshold =
+    Threshold::new("checksum history entries", 16 * 1024).lowered_to(256);
 /// How long a request waits for the replica's first comparison. After that it is refused, and its
 /// sender looks for the leader again.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
@@ -334,7 +335,7 @@ impl Integrity {
                 history.back().is_none_or(|last| last.index < applied.index),
                 "the history is sorted by index, for a binary search"
             );
-            if history.len() == HISTORY_ENTRIES {
+            if history.len() == HISTORY_ENTRIES.get() {
                 history.pop_front();
             }
             history.push_back(applied);

@@ -19,6 +19,7 @@ use std::{
 use bytes::Bytes;
 use oncekey_storage::{
     failpoint,
+    threshold::Threshold,
     wal::{Done, RecoveredGroup, Wal, WalFault},
 };
 use oncekey_types::{NodeId, ShardId};
@@ -45,10 +46,12 @@ use crate::{
 
 /// Maximum payload of one read for replication, unless a single entry is larger. An append must
 /// cross a slow link within its timeout.
-pub(crate) const READ_MAX_BYTES: usize = 256 << 10;
+pub(crate) static READ_MAX_BYTES: Threshold =
+    Threshold::new("log read bytes", 256 << 10).lowered_to(2 << 10);
 /// How many bytes of committed entries a follower may have left to apply before its leader must
 /// wait.
-const UNAPPLIED_MAX_BYTES: u64 = 16 << 20;
+static UNAPPLIED_MAX_BYTES: Threshold =
+    Threshold::new("unapplied bytes", 16 << 20).lowered_to(16 << 10);
 
 /// The Raft log of one group. Clones share it.
 #[derive(Clone)]
@@ -157,7 +160,7 @@ impl LogStore {
     /// Whether the committed entries after `applied` exceed [`UNAPPLIED_MAX_BYTES`].
     pub(crate) fn is_backlogged(&self, applied: Option<LogId>) -> bool {
         let unapplied = applied.next_index()..self.positions.lock().committed.next_index();
-        self.wal.is_larger(self.group, unapplied, UNAPPLIED_MAX_BYTES)
+        self.wal.is_larger(self.group, unapplied, UNAPPLIED_MAX_BYTES.get() as u64)
     }
 
     /// Truncates the log where it conflicts with a state whose last entry is `applied`.
@@ -252,7 +255,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // has only one thread.
         let needs_thread = !self.wal.is_in_memory(self.group, start)
             && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-        let read = || self.read(start..end, READ_MAX_BYTES);
+        let read = || self.read(start..end, READ_MAX_BYTES.get());
         if needs_thread { block_in_place(read) } else { read() }
     }
 

@@ -12,6 +12,7 @@ use futures_util::{
     future::{Either, select},
     stream,
 };
+use oncekey_storage::threshold::Threshold;
 use oncekey_types::{NodeId, ShardId};
 use openraft::{
     LogIdOptionExt as _, OptionalSend, RaftLogReader as _, RaftNetworkFactory, RaftNetworkV2,
@@ -43,7 +44,7 @@ use crate::{
 };
 
 /// Maximum number of appends to one follower that wait for replies.
-const PIPELINE_MAX: usize = 32;
+static PIPELINE_MAX: Threshold = Threshold::new("pipelined appends", 32).lowered_to(16);
 /// How long a new commit index may wait for the next entry. No client waits for this delay: a write
 /// is answered from the leader's state, and a follower's read gets the index with a heartbeat.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
@@ -356,7 +357,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
                 let link = Arc::clone(&link);
                 async move { network.append(&link, rpc).await }
             });
-            let responses = responses.buffered(PIPELINE_MAX);
+            let responses = responses.buffered(PIPELINE_MAX.get());
             Ok(Box::pin(until_first_failure(responses)) as AppendResults<'s>)
         })
     }

@@ -210,7 +210,7 @@ impl SnapshotStream {
         // The pull asks for bytes that are already acknowledged. It was delayed on a broken
         // connection, and the receiver has got them on a new one, so nobody needs the reply.
         let Some(from) = pull.offset.checked_sub(self.start) else { return Ok(Bytes::new()) };
-        if from > WINDOW_MAX_BYTES || pull.length > PIECE_MAX_BYTES {
+        if from > WINDOW_MAX_BYTES.get() || pull.length > PIECE_MAX_BYTES {
             return Err("the node asks for too much of the snapshot at once".into());
         }
 

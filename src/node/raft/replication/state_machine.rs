@@ -11,7 +11,7 @@
 use std::{io, mem, sync::Arc};
 
 use futures_util::{Stream, TryStreamExt};
-use oncekey_storage::{failpoint, state::ShardStore};
+use oncekey_storage::{failpoint, state::ShardStore, threshold::Threshold};
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot},
@@ -32,7 +32,7 @@ use crate::{
 
 /// Approximate maximum size of the entries in one job of the apply thread. A job also ends at the
 /// first entry that a client waits for.
-const JOB_BYTES: usize = 256 << 10;
+static JOB_BYTES: Threshold = Threshold::new("apply job bytes", 256 << 10).lowered_to(512);
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -135,7 +135,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // Collect entries into one job for the apply thread. A job returns only the result of
             // its last entry, so it must end at an entry that a client waits for.
             pending.push(entry);
-            if responder.is_some() || bytes >= JOB_BYTES {
+            if responder.is_some() || bytes >= JOB_BYTES.get() {
                 self.apply_entries(mem::take(&mut pending), responder).await?;
                 bytes = 0;
             }

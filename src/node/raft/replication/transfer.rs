@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, future::try_join3, stream::FuturesOrdered};
-use oncekey_storage::state::{ShardStore, Staging};
+use oncekey_storage::{
+    state::{ShardStore, Staging},
+    threshold::Threshold,
+};
 use oncekey_types::{NodeId, ShardId};
 use tokio::{
     sync::mpsc,
@@ -40,7 +43,7 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a node is asked again.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Pieces that have arrived and wait for the disk.
-const WAITING_PIECES_MAX: usize = 32;
+static WAITING_PIECES_MAX: Threshold = Threshold::new("waiting snapshot pieces", 32).lowered_to(1);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 /// A snapshot that another node holds open for this one.
@@ -82,7 +85,7 @@ impl<'a> Transfer<'a> {
         reservation: Option<&Reservation<'_>>,
     ) -> Result<StagedSnapshot, BoxError> {
         let began = Instant::now();
-        let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX);
+        let (pieces, arrived) = mpsc::channel(WAITING_PIECES_MAX.get());
         let written = write(blocking, store.clone(), reservation, arrived);
         let (bytes, staging, origin) =
             try_join3(self.download(pieces), written, self.origin()).await?;
@@ -97,7 +100,7 @@ impl<'a> Transfer<'a> {
     /// Lets the source read and verify all its records, without copying them. Fails if the source
     /// is damaged or disputed, as a copy would.
     pub(crate) async fn verify(self) -> Result<(), BoxError> {
-        let (pieces, mut arrived) = mpsc::channel(WAITING_PIECES_MAX);
+        let (pieces, mut arrived) = mpsc::channel(WAITING_PIECES_MAX.get());
         let ignored = async move {
             while arrived.recv().await.is_some() {}
             Ok(())
@@ -191,7 +194,7 @@ impl Download<'_> {
         // inside one of them would stall.
         let link = &self.pool.link(self.node).await?;
         let node = self.node;
-        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES.get());
         let mut pulls = FuturesOrdered::new();
         let mut asked_up_to = self.received;
         let mut reported_at = Instant::now();
@@ -262,7 +265,7 @@ async fn write(
         StagingWriter { staging, decoder, frames: chunk_frames(), buffer: BytesMut::new() };
 
     let mut pieces = Vec::new();
-    while arrived.recv_many(&mut pieces, WAITING_PIECES_MAX).await > 0 {
+    while arrived.recv_many(&mut pieces, WAITING_PIECES_MAX.get()).await > 0 {
         let pieces = std::mem::take(&mut pieces);
         let write = move || {
             let StagingWriter { staging, decoder, frames, buffer } = &mut writer;

@@ -7,8 +7,11 @@
 
 use std::time::Duration;
 
+use oncekey_storage::threshold::Threshold;
+
 /// Enough for 100 MB/s at a round trip of 150 ms. The sender holds this much in memory.
-pub(crate) const WINDOW_MAX_BYTES: usize = 16 << 20;
+pub(crate) static WINDOW_MAX_BYTES: Threshold =
+    Threshold::new("snapshot window bytes", 16 << 20).lowered_to(PIECE_MAX_BYTES);
 pub(crate) const WINDOW_MIN_BYTES: usize = 16 << 10;
 /// The most that one reply carries.
 pub(crate) const PIECE_MAX_BYTES: usize = 256 << 10;
@@ -160,7 +163,7 @@ mod tests {
             (100_000, 150, 300),
         ] {
             let (used, delay) = transfer(
-                &mut Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES),
+                &mut Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES.get()),
                 rate,
                 round_trip_ms,
             );
@@ -171,17 +174,17 @@ mod tests {
 
     #[test]
     fn pieces_that_are_late_now_and_then_do_not_shrink_the_window() {
-        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES.get());
         for piece in 0..1000 {
             let took = Duration::from_millis(if piece % 4 == 3 { 900 } else { 150 });
             window.note_reply(window.next_piece(0).unwrap(), took);
-            assert!(piece < 500 || window.bytes == WINDOW_MAX_BYTES, "{}", window.bytes);
+            assert!(piece < 500 || window.bytes == WINDOW_MAX_BYTES.get(), "{}", window.bytes);
         }
     }
 
     #[test]
     fn a_transfer_fills_a_link_that_has_become_longer() {
-        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
+        let mut window = Window::between(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES.get());
         transfer(&mut window, 10_000_000, 10);
         let (used, _) = transfer(&mut window, 10_000_000, 150);
         assert!(used >= 85, "{used} %");

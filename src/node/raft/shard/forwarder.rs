@@ -1,7 +1,7 @@
 //! Forwards fetches, and the steps of a split, to a leader on another node.
 //!
 //! Commands that are ready at the same moment travel to the leader in one frame, and go into the
-//! same log entry. At most [`limits::PROPOSAL_QUEUE_MAX`] commands of a shard wait for their
+//! same log entry. At most [`QUEUED_MAX`] commands of a shard wait for their
 //! outcomes.
 //!
 //! The size of the reply cannot be known in advance: a fetch of a hundred bytes can return half a
@@ -25,6 +25,7 @@ use oncekey_state_machine::{
     command::Command,
     outcome::Outcome,
 };
+use oncekey_storage::threshold::Threshold;
 use oncekey_types::{LogIndex, NodeId, ShardId, limits};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -32,17 +33,18 @@ use tokio::sync::{mpsc, oneshot};
 use crate::{
     environment::{Blocking, trace::TraceContext},
     group::error::LeaderError,
+    shard::queue::QUEUED_MAX,
     transport::{pool::PeerPool, wire},
 };
 
 /// Maximum number of commands in a frame.
-const COMMANDS_MAX: usize = 64;
+static COMMANDS_MAX: Threshold = Threshold::new("forwarded commands", 64).lowered_to(2);
 /// Maximum length of the outcomes in a reply. The rest of the message is for the index and for one
 /// byte per command.
 const OUTCOMES_MAX_BYTES: usize = limits::MESSAGE_MAX_BYTES - 2 * limits::BATCH_COMMANDS_MAX;
 /// A reply with more prekeys than this is encoded on a blocking thread. A full frame of fetches for
 /// users with two devices stays within the limit.
-const INLINE_PREKEYS_MAX: usize = 4 * COMMANDS_MAX;
+const INLINE_PREKEYS_MAX: usize = 256;
 /// A reply with more bytes than this is decoded on a blocking thread.
 const INLINE_MAX_BYTES: usize = 256 * 1024;
 
@@ -164,7 +166,7 @@ impl Forwarder {
         // `fetch_add` counts the command even if we then refuse it, so the guard that undoes the
         // count must exist before the check.
         let _pending = PendingGuard(&self.pending);
-        if self.pending.fetch_add(1, Ordering::Relaxed) >= limits::PROPOSAL_QUEUE_MAX {
+        if self.pending.fetch_add(1, Ordering::Relaxed) >= QUEUED_MAX.get() {
             return Err(LeaderError::Overloaded);
         }
 
@@ -212,7 +214,7 @@ async fn run(
         let leader = first.leader;
         let mut commands = mem::take(&mut first.command);
         let mut queued = vec![first];
-        while queued.len() < COMMANDS_MAX {
+        while queued.len() < COMMANDS_MAX.get() {
             let Ok(mut next) = waiting.try_recv() else { break };
             if next.reply.is_closed() {
                 continue;

@@ -9,6 +9,7 @@
 use std::{collections::VecDeque, mem, pin::pin, sync::Arc};
 
 use oncekey_state_machine::{codec::entry::Commands, command::Command};
+use oncekey_storage::threshold::Threshold;
 use oncekey_types::limits;
 use parking_lot::Mutex;
 use tokio::{
@@ -18,6 +19,12 @@ use tokio::{
 
 use crate::environment::trace::TraceContext;
 
+/// The commands of one shard that may wait on a node. They include those of one forwarded frame.
+pub(super) static QUEUED_MAX: Threshold =
+    Threshold::new("queued commands", 8 * 1024).lowered_to(64);
+/// The encoded size of the commands that may wait for an entry.
+static QUEUED_MAX_BYTES: Threshold = Threshold::new("queued bytes", 16 * limits::ENTRY_MAX_BYTES)
+    .lowered_to(2 * limits::ENTRY_MAX_BYTES);
 /// A command with more encoded bytes than this counts as an upload. Every fetch is smaller.
 const SMALL_MAX_BYTES: usize = 2048;
 
@@ -119,9 +126,7 @@ impl<R> Sender<R> {
             let bytes = queued.bytes + commands.bytes();
             // Uploads must leave room for one full entry, so that they cannot lock out fetches.
             let reserved = if is_upload { limits::ENTRY_MAX_BYTES } else { 0 };
-            if count > limits::PROPOSAL_QUEUE_MAX
-                || bytes + reserved > limits::PROPOSAL_QUEUE_MAX_BYTES
-            {
+            if count > QUEUED_MAX.get() || bytes + reserved > QUEUED_MAX_BYTES.get() {
                 return None;
             }
             *queued = Queued { commands: count, bytes };

@@ -25,7 +25,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
     split::{self, Export, PART_BYTES},
 };
-use oncekey_storage::{failpoint, state::ShardView};
+use oncekey_storage::{failpoint, state::ShardView, threshold::Threshold};
 use oncekey_types::{HashRange, LogIndex, NodeId, Split};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -53,7 +53,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest round. Once its users are released, all of them must be sent. At this size they are
 /// served again within five seconds, even if the link suddenly slows to a megabyte a second.
-const ROUND_MAX_BYTES: usize = 4 << 20;
+static ROUND_MAX_BYTES: Threshold =
+    Threshold::new("split round bytes", 4 << 20).lowered_to(ROUND_USUAL_BYTES);
 /// The smallest round, unless the link needs longer than [`ROUND_TIME`] for it. Each round flushes
 /// the source's memtable, so smaller rounds would make a split crawl on busy nodes.
 const ROUND_USUAL_BYTES: usize = 576 << 10;
@@ -63,7 +64,8 @@ const PART_MIN_BYTES: usize = 24 << 10;
 /// The most users in the first round.
 const USERS_FIRST: usize = 8;
 /// The most users in any round.
-const USERS_MAX: usize = 16 * 1024;
+static USERS_MAX: Threshold =
+    Threshold::new("split round users", 16 * 1024).lowered_to(USERS_FIRST);
 /// The longest rest between rounds. The task rests as long as the last round took, to leave the
 /// machines to the clients. A round that took longer than this was mostly waiting for the network.
 const REST_MAX: Duration = Duration::from_millis(50);
@@ -154,7 +156,7 @@ impl<'a> Mover<'a> {
         // before any user is released and has to wait for it.
         let mut view = self.view().await?;
         let mut users = USERS_FIRST;
-        let mut window = Window::between(2 * PART_MIN_BYTES, ROUND_MAX_BYTES / 2);
+        let mut window = Window::between(2 * PART_MIN_BYTES, ROUND_MAX_BYTES.get() / 2);
         let mut round_bytes = window.bytes();
         let mut target =
             routing::read_meta(&self.growth.groups, self.target, deadline).await?.ownership;
@@ -195,7 +197,7 @@ impl<'a> Mover<'a> {
             // Size the next round. The number of users grows at most fourfold.
             round_bytes = round_size(&window);
             let users_that_fit = users * round_bytes / exported.cost.max(1);
-            users = users_that_fit.clamp(1, (4 * users).min(USERS_MAX));
+            users = users_that_fit.clamp(1, (4 * users).min(USERS_MAX.get()));
             sleep(began.elapsed().min(REST_MAX)).await;
         }
     }
@@ -286,7 +288,7 @@ impl<'a> Mover<'a> {
 /// round could end before a slow link is noticed.
 fn round_size(window: &Window) -> usize {
     let min_bytes = window.bytes_in(ROUND_TIME).min(ROUND_USUAL_BYTES);
-    (window.bytes() * 5 / 2).clamp(min_bytes, ROUND_MAX_BYTES)
+    (window.bytes() * 5 / 2).clamp(min_bytes, ROUND_MAX_BYTES.get())
 }
 
 /// Returns what a shard owns after a step of a split, or why it refused the step.

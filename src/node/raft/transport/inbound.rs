@@ -15,6 +15,7 @@
 use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
+use oncekey_storage::threshold::Threshold;
 use oncekey_types::{NodeId, limits};
 use parking_lot::Mutex;
 use tokio::{
@@ -38,7 +39,9 @@ use crate::{
 };
 
 /// Maximum size of the pending requests of one connection. At the limit no more are read.
-const WAITING_MAX_BYTES: usize = 2 * limits::FRAME_MAX_BYTES;
+static WAITING_MAX_BYTES: Threshold =
+    Threshold::new("waiting request bytes", 2 * limits::FRAME_MAX_BYTES)
+        .lowered_to(limits::FRAME_MAX_BYTES + REQUEST_OVERHEAD_BYTES);
 /// Approximate memory of a request besides its frame.
 const REQUEST_OVERHEAD_BYTES: usize = 2048;
 
@@ -187,7 +190,7 @@ async fn answer(
 
     let mut ticks = pool.ticks.every(KEEP_ALIVE_EVERY);
     let mut received = 0;
-    let waiting = Arc::new(Semaphore::new(WAITING_MAX_BYTES));
+    let waiting = Arc::new(Semaphore::new(WAITING_MAX_BYTES.get()));
     let mut changes = 0;
 
     loop {

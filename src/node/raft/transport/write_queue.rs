@@ -7,6 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use futures_util::SinkExt;
+use oncekey_storage::threshold::Threshold;
 use oncekey_types::limits;
 use tokio::sync::mpsc;
 use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
@@ -14,13 +15,15 @@ use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 use crate::environment::WriteHalf;
 
 /// Enough for the pipelined appends of two shards with the largest entries.
-const QUEUE_MAX_BYTES: usize = 8 * limits::FRAME_MAX_BYTES;
+static QUEUE_MAX_BYTES: Threshold =
+    Threshold::new("write queue bytes", 8 * limits::FRAME_MAX_BYTES)
+        .lowered_to(limits::FRAME_MAX_BYTES + FRAME_OVERHEAD_BYTES);
 /// The memory of a frame besides its bytes.
 const FRAME_OVERHEAD_BYTES: usize = 64;
 /// Frames that wait together are written with one system call, up to about this size.
 const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// Frames that are taken from the queue at once.
-const BATCH_MAX: usize = 4096;
+static BATCH_MAX: Threshold = Threshold::new("write batch frames", 4096).lowered_to(1);
 
 pub(crate) type FrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
 
@@ -46,7 +49,7 @@ impl WriteQueue {
     }
 
     pub(super) fn push(&self, frame: Bytes) -> Result<(), PushError> {
-        let add = |bytes| Some(bytes + memory(&frame)).filter(|sum| *sum <= QUEUE_MAX_BYTES);
+        let add = |bytes| Some(bytes + memory(&frame)).filter(|sum| *sum <= QUEUE_MAX_BYTES.get());
         let added = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         added.map_err(|_| PushError::Full)?;
         self.frames.send(frame).map_err(|_| PushError::Closed)
@@ -70,7 +73,7 @@ async fn write(
     writer.set_backpressure_boundary(WRITE_BUFFER_BYTES);
 
     let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
+    while queue.recv_many(&mut batch, BATCH_MAX.get()).await > 0 {
         for frame in batch.drain(..) {
             let freed = memory(&frame);
             if writer.feed(frame).await.is_err() {
@@ -98,10 +101,10 @@ mod tests {
         let (queue, writing) = WriteQueue::new(writer);
         let frame = Bytes::from(vec![0; limits::MESSAGE_MAX_BYTES]);
         let fill = || (0..100).take_while(|_| queue.push(frame.clone()).is_ok()).count();
-        assert_eq!(fill(), QUEUE_MAX_BYTES / memory(&frame));
+        assert_eq!(fill(), QUEUE_MAX_BYTES.get() / memory(&frame));
         assert_eq!(queue.push(frame.clone()), Err(PushError::Full));
         let mut writing = task::spawn(writing);
         assert_pending!(writing.poll());
-        assert_eq!(fill(), QUEUE_MAX_BYTES / memory(&frame));
+        assert_eq!(fill(), QUEUE_MAX_BYTES.get() / memory(&frame));
     }
 }

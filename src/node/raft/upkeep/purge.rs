@@ -22,6 +22,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use oncekey_storage::{
     disk::DiskSpace,
+    threshold::Threshold,
     wal::{RECENT_SEGMENTS, Wal, WalStats},
 };
 use oncekey_types::ShardId;
@@ -39,7 +40,8 @@ const KEPT_SEGMENTS_MAX: u64 = 128;
 /// segment size, that is a 64th of the state.
 const STATE_BYTES_PER_SEGMENT: u64 = 4 << 30;
 /// The most entries that the log may have. Their locations take about 90 MB of memory.
-const KEPT_ENTRIES_MAX: u64 = 10_000_000;
+static KEPT_ENTRIES_MAX: Threshold =
+    Threshold::new("kept log entries", 10_000_000).lowered_to(1000);
 /// An entry that another member lacks is purged when its age is between this and twice this.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -173,7 +175,7 @@ fn segments_max(log: &WalStats, disk: DiskSpace) -> u64 {
         limit = limit.min(fitting.max(for_a_copy));
     }
 
-    if log.entries > KEPT_ENTRIES_MAX {
+    if log.entries > KEPT_ENTRIES_MAX.get() as u64 {
         limit = limit.min(log.segments - 1);
     }
     limit.max(SEGMENTS)
@@ -214,7 +216,10 @@ mod tests {
         let disk = |excess_bytes: u64| DiskSpace::new(1_000_000_000, 850_000_000 + excess_bytes);
         let limits = [0, 1, 40_000, 500_000].map(|excess| segments_max(&log, disk(excess)));
         assert_eq!(limits, [KEPT_SEGMENTS_MAX, 99, 60, SEGMENTS]);
-        assert_eq!(segments_max(&WalStats { entries: KEPT_ENTRIES_MAX + 1, ..log }, disk(0)), 99);
+        assert_eq!(
+            segments_max(&WalStats { entries: KEPT_ENTRIES_MAX.get() as u64 + 1, ..log }, disk(0)),
+            99
+        );
     }
 
     #[test]

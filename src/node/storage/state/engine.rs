@@ -7,9 +7,10 @@ use oncekey_types::ShardId;
 
 use super::EngineError;
 use crate::metrics::Histogram;
+use crate::threshold::Threshold;
 
 /// Records in one batch when a range is deleted.
-const DELETE_BATCH: usize = 4096;
+static DELETE_BATCH: Threshold = Threshold::new("deletion batch records", 4096).lowered_to(4);
 
 /// A record: its key and its value.
 pub type Record = (Vec<u8>, Vec<u8>);
@@ -136,7 +137,7 @@ pub(super) fn delete_each(
 ) -> Result<(), EngineError> {
     let mut from = from.to_vec();
     loop {
-        let keys = keyspace.keys(&from, to, DELETE_BATCH)?;
+        let keys = keyspace.keys(&from, to, DELETE_BATCH.get())?;
         let Some(last_key) = keys.last() else { return Ok(()) };
 
         // Continues after the deleted records, so that the engine does not have to skip them.

@@ -11,16 +11,12 @@ use ahash::RandomState;
 use hashbrown::{HashTable, hash_table::Entry};
 
 use super::Change;
+use crate::threshold::Threshold;
 
-/// Flush threshold, divided equally among the open shards. The membership group counts as one, so a
-/// single data shard gets half.
-///
-/// The threshold is drawn from this range at random, so that the replicas of a shard do not all
-/// flush at the same entry. While one replica's disk is busy with a flush, the other replicas still
-/// form a quorum.
-const FLUSH_BYTES: Range<usize> = (32 << 20)..(48 << 20);
-/// Size at which commits wait for a flush, divided in the same way.
-const WRITE_STALL_BYTES: usize = 64 << 20;
+/// Size at which commits wait for a flush, divided equally among the open shards. The membership
+/// group counts as one, so a single data shard gets half.
+static WRITE_STALL_BYTES: Threshold =
+    Threshold::new("memtable bytes", 64 << 20).lowered_to(32 << 10);
 /// The thresholds are divided by at most this number, however many shards are open.
 const DIVISOR_MAX: usize = 10;
 
@@ -131,7 +127,7 @@ impl Memtables {
         Self {
             header,
             active: Memtable::default(),
-            flush_bytes: rand::random_range(FLUSH_BYTES),
+            flush_bytes: draw_flush_bytes(),
             is_dirty: false,
             immutable: None,
         }
@@ -162,7 +158,7 @@ impl Memtables {
 
     /// Whether commits must wait for a flush.
     pub(super) fn is_full(&self, open_shards: usize) -> bool {
-        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= WRITE_STALL_BYTES
+        self.active.bytes() * open_shards.min(DIVISOR_MAX) >= WRITE_STALL_BYTES.get()
     }
 
     /// Makes the active memtable immutable and returns what to write; `None` without new commits.
@@ -177,7 +173,7 @@ impl Memtables {
         let next = Memtable::with_capacity_of(&self.active);
         let changes = Arc::new(std::mem::replace(&mut self.active, next));
         self.immutable = Some(changes.clone());
-        self.flush_bytes = rand::random_range(FLUSH_BYTES);
+        self.flush_bytes = draw_flush_bytes();
         self.is_dirty = false;
         Some(Flush { changes, header })
     }
@@ -185,6 +181,15 @@ impl Memtables {
     pub(super) fn end_flush(&mut self) {
         self.immutable = None;
     }
+}
+
+/// The size at which a flush is due, to be divided like [`WRITE_STALL_BYTES`].
+///
+/// It is random, so that the replicas of a shard do not all flush at the same entry. While one
+/// replica's disk is busy with a flush, the other replicas still form a quorum.
+fn draw_flush_bytes() -> usize {
+    let stall_bytes = WRITE_STALL_BYTES.get();
+    rand::random_range(stall_bytes / 2..stall_bytes / 4 * 3)
 }
 
 #[cfg(test)]

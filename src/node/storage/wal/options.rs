@@ -1,5 +1,7 @@
 //! The settings of the log.
 
+use crate::threshold::Threshold;
+
 #[derive(Clone, Debug)]
 pub struct WalOptions {
     /// Length of a segment file, at most [`SEGMENT_MAX_BYTES`]. A larger batch gets a longer
@@ -28,13 +30,17 @@ pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
 /// soon anyway.
 pub const RECENT_SEGMENTS: usize = 3;
 
+static PREALLOCATE_BYTES: Threshold =
+    Threshold::new("log preallocation bytes", 1 << 20).lowered_to(64);
+static CACHE_BYTES: Threshold = Threshold::new("log cache bytes", 32 << 20).lowered_to(2 << 10);
+
 impl Default for WalOptions {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
-            preallocate_bytes: 1 << 20,
+            preallocate_bytes: PREALLOCATE_BYTES.get() as u64,
             spare_segments: 2,
-            cache_bytes: 32 << 20,
+            cache_bytes: CACHE_BYTES.get(),
             queue_bytes: 64 << 20,
             idle_mark_ms: Some(50),
             known_progress: 0,

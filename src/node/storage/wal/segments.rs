@@ -10,9 +10,10 @@ use oncekey_types::ShardId;
 use super::options::RECENT_SEGMENTS;
 use super::record::Record;
 use crate::disk::DiskFile;
+use crate::threshold::Threshold;
 
 /// An [`Extent`] has at most this many entries, so that splitting or rewriting one is quick.
-const EXTENT_ENTRIES_MAX: usize = 256;
+static EXTENT_ENTRIES_MAX: Threshold = Threshold::new("log extent entries", 256).lowered_to(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Location {
@@ -121,7 +122,7 @@ impl Segments {
         if let Some((first, extent)) = self.extent_before(group, index)
             && first + extent.len() == index
             && extent.segment == segment
-            && extent.records.len() < EXTENT_ENTRIES_MAX
+            && extent.records.len() < EXTENT_ENTRIES_MAX.get()
         {
             extent.records.push(record);
         } else {

@@ -19,9 +19,10 @@ use super::segment::FileName;
 use super::segments::Segments;
 use super::{Done, WalFault};
 use crate::metrics::Histogram;
+use crate::threshold::Threshold;
 
 /// Size of a batch. The last job may exceed it, because jobs are not split.
-const BATCH_BYTES: usize = 8 << 20;
+static BATCH_BYTES: Threshold = Threshold::new("log batch bytes", 8 << 20).lowered_to(512);
 
 pub(super) enum Request {
     Append {
@@ -304,7 +305,7 @@ impl State {
     fn take_batch(&mut self) -> Vec<Job> {
         let mut bytes = 0;
         let mut jobs = Vec::new();
-        while bytes < BATCH_BYTES {
+        while bytes < BATCH_BYTES.get() {
             let Some(job) = self.queue.pop_front() else { break };
             bytes += job.bytes;
             jobs.push(job);
