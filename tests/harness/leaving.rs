@@ -33,6 +33,8 @@ use crate::{
 const NAMES: usize = 3;
 /// Longest pause between two steps, and before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 600;
+/// Anonymous callers get only half of a rationed pool, which must be enough for three fetches.
+const REGISTERED_KEYS: usize = 8;
 /// One in so many owners has hundreds of keys, so that some sweeps need several commands.
 const LARGE_EVERY: u32 = 8;
 /// The full uploads of such an owner.
@@ -137,7 +139,7 @@ impl Name<'_> {
     /// Returns `None` if wrong clocks have put the erasure far into the future.
     async fn register(&mut self, device: &mut LargeDevice) -> Result<Option<Result<Call, Code>>> {
         loop {
-            let register = device.register(4)?;
+            let register = device.register(REGISTERED_KEYS)?;
             let Err(problem) = self.decide::<IgnoredAny>(&register, |_| true).await? else {
                 return Ok(Some(Ok(register)));
             };

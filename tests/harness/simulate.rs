@@ -32,8 +32,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// A run that takes this long hangs. Its own deadlines do not help, because simulated time stands
 /// still in an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-/// Fetches that a run must have answered for each second of faults, on average.
-const ANSWERED_PER_S_MIN: u64 = 5;
+/// Fetches that must have got a one-time prekey for each second of faults, on average.
+const KEYS_PER_S_MIN: u64 = 5;
 
 /// The event of a run in which the promise that keys keep flowing has applied for long enough to be
 /// broken.
@@ -300,9 +300,9 @@ impl Report {
         let gaps = self.gaps();
         let (verdict, remarks) = if !self.failed_seeds.is_empty() {
             (Verdict::Failed, failed_seeds.clone().map(|seed| format!("seed {seed}")).collect())
-        } else if self.summary.fetches_answered < self.runs * self.seconds * ANSWERED_PER_S_MIN {
+        } else if self.summary.fetches_with_key < self.runs * self.seconds * KEYS_PER_S_MIN {
             // Unlike a gap, this is not cured by more time.
-            (Verdict::Failed, vec!["too few fetches were answered".to_owned()])
+            (Verdict::Failed, vec!["too few fetches got a one-time prekey".to_owned()])
         } else if gaps.is_empty() {
             (Verdict::Passed, gaps)
         } else {

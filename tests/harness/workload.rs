@@ -180,12 +180,14 @@ pub struct Load {
     pub each: usize,
     /// Between two fetches of a caller.
     pub pause: Duration,
+    /// If set, a caller takes a new name after so many fetches, and with it a new limit.
+    pub fetches_per_name: Option<usize>,
 }
 
 impl Load {
     /// Without a pause.
     pub fn new(label: impl Into<String>, callers: usize, each: usize) -> Self {
-        Self { label: label.into(), callers, each, pause: Duration::ZERO }
+        Self { label: label.into(), callers, each, pause: Duration::ZERO, fetches_per_name: None }
     }
 
     /// Until it is stopped.
@@ -257,11 +259,12 @@ pub async fn decide(workloads: &[Workload], count: usize, limit: Duration) -> Re
 }
 
 async fn call(fetcher: Fetcher, load: Load, caller: usize, progress: Arc<Progress>) -> Result<()> {
-    let name = CallerId::new(format!("{}-{caller}", load.label))?;
     for number in 0..load.each {
         if progress.is_stopped.load(Ordering::SeqCst) {
             break;
         }
+        let generation = load.fetches_per_name.map_or(0, |fetches| number / fetches);
+        let name = CallerId::new(format!("{}-{}", load.label, generation * load.callers + caller))?;
         let request = IdempotencyKey::new(format!("{name}-{number}"))?;
         progress.sent.fetch_add(1, Ordering::SeqCst);
         fetcher.fetch(&name, &request, caller + number).await?;

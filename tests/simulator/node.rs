@@ -257,9 +257,6 @@ impl Machine {
         if self.plan.retry_window == RetryWindow::Short {
             config.node.policy.retry_window_ms = RetryWindow::SHORT_MS.into();
         }
-        config.addresses.units.per_s = 0;
-        config.http.caller_units.per_s = 0;
-        config.node.policy.per_caller.capacity = 0;
         config.tlog = Some(self.witness.for_nodes()?);
         config.node.environment = self.environment();
         Ok(config)

@@ -37,6 +37,8 @@ const POOL: usize = 120;
 /// Callers of each user, and their pause between two fetches.
 const CALLERS: usize = 4;
 const PAUSE_MS: u64 = 4;
+/// One more than the default limit gives a caller keys for.
+const FETCHES_PER_NAME: usize = 7;
 /// Longest pause of a device between two writes.
 const WRITE_PAUSE_MAX_MS: u64 = 700;
 const SIGN_PAUSE: Duration = Duration::from_secs(3);
@@ -102,7 +104,10 @@ impl Clients {
             let bob = Arc::new(Bob::publish(cluster, &format!("bob-{user}"), devices, POOL).await?);
             let mut fetcher = bob.fetcher(&cluster.endpoints())?;
             fetcher.timeout = SETTLE_LIMIT;
-            let load = Load::endless(format!("caller-{user}"), CALLERS, PAUSE_MS);
+            let load = Load {
+                fetches_per_name: Some(FETCHES_PER_NAME),
+                ..Load::endless(format!("caller-{user}"), CALLERS, PAUSE_MS)
+            };
             clients.workloads.push(Workload::start(&fetcher, &load));
             for device in 0..bob.devices.len() {
                 let is_stopped = Arc::clone(&clients.is_stopped);
@@ -144,7 +149,7 @@ impl Clients {
         workload::decide(&self.workloads, count, limit).await
     }
 
-    /// Ends the load, sends undecided calls again and drains all pools.
+    /// Ends the load, sends undecided calls again and counts all pools.
     pub(super) async fn settle(mut self) -> Result<()> {
         self.is_stopped.store(true, Ordering::SeqCst);
         self.workloads.iter().for_each(Workload::stop);
@@ -158,7 +163,7 @@ impl Clients {
             for (bob, fetcher) in &self.users {
                 // A write without an answer is sent again before any other.
                 bob.replenish(0).await?;
-                bob.settle(fetcher).await?;
+                bob.settle_without_draining(fetcher).await?;
             }
             let what = "Carol's device list in the transparency log";
             wait::until(SETTLE_LIMIT, what, async || {

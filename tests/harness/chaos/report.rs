@@ -23,8 +23,8 @@ use crate::{
     report::{Conclusion, Verdict, table},
 };
 
-/// A run with fewer answered fetches for each second of faults is inconclusive.
-const ANSWERED_PER_S_MIN: u64 = 10;
+/// A run in which fewer fetches get a one-time prekey for each second of faults is inconclusive.
+const KEYS_PER_S_MIN: u64 = 10;
 /// A run is inconclusive if more than one round in so many is void.
 const VOID_PART: usize = 4;
 /// A stall of the machine that explains a timeout.
@@ -151,10 +151,12 @@ impl<'a> Report<'a> {
                 reasons.push(format!("never injected {}", missing.join(", ")));
             }
         }
-        let least = ANSWERED_PER_S_MIN * self.chaos.as_secs().max(1);
-        let Summary { fetches_answered, leaders_killed_in_flight, .. } = self.summary;
-        if fetches_answered < least {
-            reasons.push(format!("{fetches_answered} fetches were answered, fewer than {least}"));
+        let least = KEYS_PER_S_MIN * self.chaos.as_secs().max(1);
+        let Summary { fetches_with_key, leaders_killed_in_flight, .. } = self.summary;
+        if fetches_with_key < least {
+            reasons.push(format!(
+                "{fetches_with_key} fetches got a one-time prekey, fewer than {least}"
+            ));
         }
         if leaders_killed_in_flight == 0 {
             reasons.push("no leader was killed with fetches in flight".to_owned());

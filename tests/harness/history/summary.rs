@@ -13,6 +13,8 @@ use super::{
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub fetches_answered: u64,
+    /// Those that got a one-time prekey. Only they can show a key twice.
+    pub fetches_with_key: u64,
     /// Those that took more than one attempt.
     pub fetches_retried: u64,
     /// Answers to fetches that were given without a quorum.
@@ -27,6 +29,7 @@ pub struct Summary {
 impl Summary {
     pub fn add(&mut self, other: &Self) {
         self.fetches_answered += other.fetches_answered;
+        self.fetches_with_key += other.fetches_with_key;
         self.fetches_retried += other.fetches_retried;
         self.answers_without_quorum += other.answers_without_quorum;
         self.leaders_killed_in_flight += other.leaders_killed_in_flight;
@@ -52,9 +55,10 @@ impl Summary {
     }
 
     /// The figures with their names, apart from the events.
-    pub fn rows(&self) -> [(&'static str, u64); 5] {
+    pub fn rows(&self) -> [(&'static str, u64); 6] {
         [
             ("fetches answered", self.fetches_answered),
+            ("of them with a one-time prekey", self.fetches_with_key),
             ("of them after a retry", self.fetches_retried),
             ("answers without a quorum", self.answers_without_quorum),
             ("leaders killed with fetches in flight", self.leaders_killed_in_flight),
@@ -83,6 +87,8 @@ impl History {
             let sent: u32 = fetch.tries.iter().map(|call| call.attempts).sum();
             let is_answered = fetch.answer().is_some();
             summary.fetches_answered += u64::from(is_answered);
+            let has_key = fetch.answers().any(|answer| answer.outcome.issued().next().is_some());
+            summary.fetches_with_key += u64::from(has_key);
             summary.fetches_retried += u64::from(is_answered && sent > 1);
             let is_alone = |call: &&Try| matches!(call.outcome, Outcome::Unavailable { .. });
             summary.answers_without_quorum += fetch.tries.iter().filter(is_alone).count() as u64;

@@ -33,9 +33,6 @@ use device::LargeDevice;
 const KINDS: [PreKeyKind; 2] = [PreKeyKind::MlKem1024, PreKeyKind::X25519];
 /// One in so many rounds has keys for X25519, whose many signatures take long.
 const X25519_EVERY: usize = 4;
-/// Uploads in a round. They are more than the devices, which send the same upload several times at
-/// once.
-const UPLOADS: usize = 48;
 /// Fetches in a round.
 const FETCHES: usize = 8;
 /// Longest pause before a call without an outcome is sent again. It doubles with each attempt: on a
@@ -122,7 +119,9 @@ impl LargeUser {
             }
         }
         let (mut uploads, mut fetches) = (JoinSet::new(), JoinSet::new());
-        for (device, call) in calls.iter().cycle().take(UPLOADS).cloned() {
+        // Half of the devices send their upload twice at once. More copies would only wait for the
+        // device's rate limit.
+        for (device, call) in calls.iter().chain(calls.iter().step_by(2)).cloned() {
             let upload = self.send::<Published>(device, call)?;
             uploads.spawn(async move { anyhow::Ok((device, upload.await?)) });
         }
@@ -162,7 +161,7 @@ impl LargeUser {
         let request = format!("{:0>1$}", self.rounds, limits::IDEMPOTENCY_KEY_MAX_BYTES);
         let fetch = Fetch { devices, kinds, require_opk: false };
         let call = fetch_call(&self.user, &request.parse()?, &fetch)?;
-        let name = format!("{number:c>0$}", limits::CALLER_ID_MAX_BYTES);
+        let name = format!("{:c>1$}", self.rounds * FETCHES + number, limits::CALLER_ID_MAX_BYTES);
         let is_committed = |fetched: &Fetched| fetched.as_of.is_none();
         Ok(self.decide(name.parse()?, name.parse()?, call, is_committed))
     }

@@ -23,6 +23,9 @@ use crate::clock::{TICK, now};
 /// Time after which Linux sends the first packet of a connection again. It doubles with each
 /// attempt.
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// The clients stand for many users, so their connections come from this many addresses. At one
+/// address, the largest uploads would use up the rate limit of all.
+const CLIENT_ADDRESSES: u8 = 16;
 
 /// The network of one host.
 #[derive(Clone)]
@@ -106,7 +109,10 @@ impl Listener for SimListener {
             let (end, from) = poll_fn(accept).await;
             let ip = match from {
                 Host::Node(id) => Ipv4Addr::new(10, 0, 0, id.0.to_le_bytes()[0]),
-                Host::Clients | Host::Witness => Ipv4Addr::new(10, 0, 1, 1),
+                Host::Witness => Ipv4Addr::new(10, 0, 1, 1),
+                Host::Clients => {
+                    Ipv4Addr::new(10, 0, 2, end.connection.to_le_bytes()[0] % CLIENT_ADDRESSES)
+                }
             };
             Ok((Box::new(self.sockets.socket(end)) as Box<dyn Stream>, (ip, 0).into()))
         })

@@ -46,7 +46,7 @@ fn short_runs_break_no_invariant_keep_the_promise_and_can_be_repeated() -> Resul
         ensure!(summary.events.contains_key(SPLIT), "seed {seed} splits no shard");
         ensure!(summary.count(CONVERSATION_FINISHED) > 0, "seed {seed} has no conversation");
         ensure!(summary.count(BACKEND_STEP) > 0, "seed {seed} has no backend");
-        ensure!(summary.fetches_answered > 100, "seed {seed}: {summary}");
+        ensure!(summary.fetches_with_key > 100, "seed {seed}: {summary}");
         ensure!(summary.events.contains_key(PROMISE_CHECKED), "seed {seed} leaves no majority");
     }
     ensure!(killed > 0, "no seed kills a busy leader");

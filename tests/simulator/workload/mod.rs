@@ -1,7 +1,9 @@
 //! The clients of a run: devices that publish, callers that fetch, backends, and messengers.
 //!
 //! A call without an outcome is sent again, under the same idempotency key or with the same time,
-//! until it has one. In the end, every pool is drained and read.
+//! until it has one. In the end, every pool is drained as far as its rationing allows, and read.
+//!
+//! The nodes have the default limits. So callers keep changing their names, as if they were many.
 
 mod messengers;
 mod operator;
@@ -78,6 +80,9 @@ const UPLOAD_TIME: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 4;
 /// Longest pause before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 60;
+/// A caller takes a new name after so many fetches. That is enough for it to exceed its limit at
+/// some devices.
+const FETCHES_PER_NAME: usize = 16;
 /// The most publishes that a device holds back.
 const DELAYED_MAX: usize = 4;
 
@@ -122,7 +127,7 @@ impl Focus {
 pub(crate) struct Shared {
     stage: Mutex<Stage>,
     pub(crate) registered: AtomicBool,
-    /// Every pool is empty and read.
+    /// Every pool is drained and read.
     pub(crate) drained: AtomicBool,
     pub(crate) in_flight: AtomicUsize,
     pub(crate) members: Mutex<Vec<NodeId>>,
@@ -478,12 +483,12 @@ impl Clients {
         quiet: Vec<UserId>,
     ) -> Result<()> {
         let mut rng = self.rng(&format!("caller {number}"));
-        let caller = CallerId::new(format!("caller-{number}"))?;
         let mut abandoned = Vec::new();
         for request in 0.. {
             if self.is_ending() {
                 break;
             }
+            let caller = CallerId::new(format!("caller-{number}-{}", request / FETCHES_PER_NAME))?;
             let think = rng.random_range(0..=self.plan.think_max_ms);
             sleep(Duration::from_millis(think)).await;
             let quiet = quiet.choose(&mut rng).filter(|_| rng.random_ratio(1, 6));
@@ -499,7 +504,7 @@ impl Clients {
                     let nodes = self.nodes(&caller, &mut rng)?;
                     let answer = timeout(patience, nodes.call::<Fetched>(&fetch)).await;
                     if !matches!(answer, Ok(Ok(answer)) if is_committed(&answer.reply)) {
-                        abandoned.push(fetch);
+                        abandoned.push((caller, fetch));
                     }
                 }
                 1 => {
@@ -509,7 +514,7 @@ impl Clients {
                 _ => drop(self.decide(&caller, &mut rng, &fetch, is_committed).await?),
             }
         }
-        for fetch in abandoned {
+        for (caller, fetch) in abandoned {
             self.decide(&caller, &mut rng, &fetch, is_committed).await?;
         }
         Ok(())
@@ -583,14 +588,14 @@ impl Clients {
         try_join_all(again).await.map(drop)
     }
 
-    /// Empties the pools of `user` and reads what is left.
+    /// Takes all keys of `user` that are not withheld, and reads what is left.
     async fn drain(&self, user: &UserId) -> Result<()> {
         let mut rng = self.rng(&format!("drain {user}"));
-        let caller = CallerId::new("drain")?;
         for request in 0.. {
+            let caller = CallerId::new(format!("drain-{request}"))?;
             let fetch = fetch(user, &format!("{user}-{request}"), None)?;
             let Some(fetched) = self.decide(&caller, &mut rng, &fetch, is_committed).await? else {
-                bail!("the pools of {user} cannot be emptied");
+                bail!("the pools of {user} cannot be drained");
             };
             let issued = |bundle: &Bundle| bundle.issued(PreKeyKind::X25519).is_some();
             if !fetched.bundles.iter().any(issued) {

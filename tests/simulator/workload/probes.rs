@@ -113,15 +113,13 @@ impl Clients {
     async fn probe(self, node: NodeId, user: UserId) -> Result<()> {
         let (caller, hash) = (CallerId::new(format!("probe-{node}-{user}"))?, UserHash::of(&user));
         let mut rng = self.rng(caller.as_str());
-        let public = self.only(format!("{}:{PUBLIC}", Host::Node(node)), FETCH_TIMEOUT, &caller)?;
-        let public = Recorded::new(public, self.recorder.clone(), caller.clone());
         let balancer =
             self.only(format!("{}:{PUBLIC}", Host::Node(node)), READY_TIMEOUT, &caller)?;
         let admin =
             self.only(format!("{}:{ADMIN}", Host::loopback(node)), READY_TIMEOUT, &caller)?;
         // Fetches without an outcome are sent again instead of new ones, so that few are left at
         // the end.
-        let undecided = Arc::new(Mutex::new(Vec::<Call>::new()));
+        let undecided = Arc::new(Mutex::new(Vec::<(CallerId, Call)>::new()));
         let mut asking = JoinSet::new();
         sleep(self.shared.stage().probe_every().mul_f64(rng.random())).await;
         for request in (0..).take_while(|_| self.shared.stage() != Stage::Ending) {
@@ -130,16 +128,26 @@ impl Clients {
                 continue;
             }
 
+            // Each fetch has a sender of its own, so that the limit on callers withholds no key.
             let again = undecided.lock().pop();
-            let fetch = again.map_or_else(|| fetch(&user, &format!("p{request}"), None), Ok)?;
-            let (public, undecided) = (public.clone(), Arc::clone(&undecided));
+            let (sender, fetch) = match again {
+                Some(again) => again,
+                None => (
+                    CallerId::new(format!("{caller}-{request}"))?,
+                    fetch(&user, &format!("p{request}"), None)?,
+                ),
+            };
+            let public =
+                self.only(format!("{}:{PUBLIC}", Host::Node(node)), FETCH_TIMEOUT, &sender)?;
+            let public = Recorded::new(public, self.recorder.clone(), sender.clone());
+            let undecided = Arc::clone(&undecided);
             let shared = Arc::clone(&self.shared);
             asking.spawn(async move {
                 match public.call::<Fetched>(&fetch).await {
                     Ok(answer) if is_committed(&answer.reply) => {
                         shared.probes.lock().entry((node, hash)).or_default().served = now();
                     }
-                    _ => undecided.lock().push(fetch),
+                    _ => undecided.lock().push((sender, fetch)),
                 }
             });
             if now() > self.shared.probed(node, hash).served + SUSPECT_AFTER {
@@ -151,8 +159,8 @@ impl Clients {
         }
         asking.join_all().await;
         let undecided = std::mem::take(&mut *undecided.lock());
-        for fetch in undecided {
-            self.decide(&caller, &mut rng, &fetch, is_committed).await?;
+        for (sender, fetch) in undecided {
+            self.decide(&sender, &mut rng, &fetch, is_committed).await?;
         }
         Ok(())
     }
