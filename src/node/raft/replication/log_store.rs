@@ -6,7 +6,9 @@
 //! write is a fault, which stops the node.
 //!
 //! The commit index gets no sync of its own, so after a crash the stored one may be old. openraft
-//! may then hand over entries again, and the state machine skips those that it has applied.
+//! may then hand over entries again, and the state machine skips those that it has applied. The
+//! stored index is never ahead of the log, because openraft applies all entries up to it when it
+//! starts.
 
 use std::{
     collections::{BTreeMap, Bound},
@@ -86,12 +88,12 @@ impl LogStore {
             bytes.map(|bytes| codec::decode_log_id(bytes)).transpose().map_err(fault)
         };
 
+        let committed = log_id(recovered.and_then(|recovered| recovered.committed.as_ref()))?;
         let mut positions = Positions::default();
-        if let Some(RecoveredGroup { vote, committed, purged, .. }) = recovered {
+        if let Some(RecoveredGroup { vote, purged, .. }) = recovered {
             let vote = vote.as_deref().map(codec::decode_vote).transpose().map_err(fault)?;
             let purged = log_id(purged.as_ref().map(|(_, marker)| marker))?;
-            let committed = log_id(committed.as_ref())?;
-            positions = Positions { vote, committed, purged, last: purged };
+            positions = Positions { vote, committed: None, purged, last: purged };
         }
 
         let store = Self {
@@ -105,8 +107,17 @@ impl LogStore {
         // The write-ahead log knows only the index of the last entry. Its full log id is in the
         // entry.
         if let Some((_, last)) = recovered.and_then(|recovered| recovered.entries) {
-            let entry = store.read(last..last + 1, usize::MAX)?.pop();
-            store.positions.lock().last = entry.map(|entry| entry.log_id);
+            let last = store.log_id_at(last)?;
+            store.positions.lock().last = last;
+        }
+
+        // Version 0.1.0 could store a commit index before the entries that it covers. The log may
+        // then end earlier, or still have a deposed leader's entries at those indexes, so it proves
+        // nothing about any entry. Without it, the group only waits for a leader to tell it.
+        if let Some(committed) = committed
+            && store.log_id_at(committed.index)? == Some(committed)
+        {
+            store.positions.lock().committed = Some(committed);
         }
         Ok(store)
     }
@@ -206,6 +217,13 @@ impl LogStore {
             .collect()
     }
 
+    /// The log id of the entry `index`, if the log has that entry or has purged it last.
+    fn log_id_at(&self, index: u64) -> Result<Option<LogId>, io::Error> {
+        let entry = self.read(index..index.saturating_add(1), usize::MAX)?.pop();
+        let purged = self.purged().filter(|purged| purged.index == index);
+        Ok(entry.map(|entry| entry.log_id).or(purged))
+    }
+
     /// Returns the completion callback for one write, which passes the result on to `flushed`.
     /// Until then the write counts as waiting for the disk. A failed write raises a fault.
     fn done(&self, flushed: impl FnOnce(Result<(), io::Error>) + Send + 'static) -> Done {
@@ -294,6 +312,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        debug_assert!(committed <= self.last(), "only submitted entries are saved as committed");
         if let Some(committed) = committed {
             let bytes =
                 codec::encode_log_id(&committed).map_err(|error| self.faults.raise_io(&error))?;
@@ -453,14 +472,41 @@ mod tests {
     }
 
     /// A log with an entry for each term, from index 0.
-    async fn of(terms: &[u64]) -> (Wal, LogStore) {
-        let (wal, mut store) = open(&SimDisk::new());
+    async fn of(disk: &SimDisk, terms: &[u64]) -> (Wal, LogStore) {
+        let (wal, mut store) = open(disk);
         let entries = terms.iter().zip(0..);
         let entries = entries
             .map(|(term, index)| Entry { log_id: id(*term, index), payload: EntryPayload::Blank });
         store.append(entries, IOFlushed::noop()).await.unwrap();
         let _ = wal.work();
         (wal, store)
+    }
+
+    #[tokio::test]
+    async fn a_stored_commit_index_counts_only_if_the_log_has_exactly_that_entry() {
+        for (stored, counts) in [
+            (id(2, 3), true),
+            (id(2, 2), true),
+            (id(1, 1), true),
+            (id(2, 4), false),
+            (id(3, 3), false),
+            (id(3, 9), false),
+            (id(3, 1), false),
+        ] {
+            let disk = SimDisk::new();
+            let (wal, mut store) = of(&disk, &[1, 1, 2, 2]).await;
+            store.purge(id(1, 1)).await.unwrap();
+            wal.save_committed(GROUP, codec::encode_log_id(&stored).unwrap());
+            assert!(wal.work());
+
+            let (_, mut restarted) = open(&disk.fork());
+            assert_eq!(
+                restarted.read_committed().await.unwrap(),
+                counts.then_some(stored),
+                "{stored}"
+            );
+            assert_eq!(restarted.last(), Some(id(2, 3)));
+        }
     }
 
     #[tokio::test]
@@ -473,14 +519,14 @@ mod tests {
             (&[1, 1, 2, 2], id(3, 9), Some(id(2, 3))),
             (&[], id(3, 2), None),
         ] {
-            let (wal, mut store) = of(terms).await;
+            let (wal, mut store) = of(&SimDisk::new(), terms).await;
             store.truncate_conflicting(applied).await.unwrap();
             let _ = wal.work();
             assert_eq!(store.last(), left, "{terms:?}, {applied}");
             let kept = store.try_get_log_entries(..).await.unwrap();
             assert_eq!(kept.last().map(|entry| entry.log_id), left, "{terms:?}, {applied}");
         }
-        let (wal, mut store) = of(&[1, 1, 2, 2]).await;
+        let (wal, mut store) = of(&SimDisk::new(), &[1, 1, 2, 2]).await;
         store.purge(id(1, 1)).await.unwrap();
         store.truncate_conflicting(id(3, 2)).await.unwrap();
         let _ = wal.work();

@@ -146,8 +146,8 @@ impl Wal {
         self.inner.shared.submit(group, Request::Record(Record::Vote(vote)), Some(done));
     }
 
-    /// Saves the group's committed position with the next batch. It forces no sync, so a crash may
-    /// lose it. A position that is longer than
+    /// Saves the group's committed position with a later batch, and never before a request that was
+    /// submitted earlier. It forces no sync, so a crash may lose it. A position that is longer than
     /// [`GROUP_STATE_MAX_BYTES`](oncekey_types::limits::GROUP_STATE_MAX_BYTES) is ignored.
     pub fn save_committed(&self, group: ShardId, committed: Bytes) {
         self.inner.shared.save_committed(group, committed);

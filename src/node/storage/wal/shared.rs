@@ -195,7 +195,7 @@ impl Shared {
         Ok(None)
     }
 
-    /// Stores a committed position for the next batch.
+    /// Stores a committed position for the next batch that drains the queue.
     pub(super) fn save_committed(&self, group: ShardId, committed: Bytes) {
         let mut state = self.state.lock();
         if state.is_open() && committed.len() <= limits::GROUP_STATE_MAX_BYTES {
@@ -218,11 +218,16 @@ impl Shared {
             let is_due = is_closing || !state.erasing.is_empty() || is_idle;
             if !state.queue.is_empty() || is_due {
                 let jobs = state.take_batch();
-                let committed = std::mem::take(&mut state.committed);
-                // Erasing waits until the queue is drained, so that it covers all earlier purges.
-                let is_last = state.queue.is_empty();
-                let erasing = if is_last { std::mem::take(&mut state.erasing) } else { Vec::new() };
                 self.room.notify_all();
+
+                // Both wait until the queue is drained. A committed position may name any entry
+                // that was submitted before it, and erasing must cover all earlier purges.
+                let mut committed = BTreeMap::new();
+                let mut erasing = Vec::new();
+                if state.queue.is_empty() {
+                    committed = std::mem::take(&mut state.committed);
+                    erasing = std::mem::take(&mut state.erasing);
+                }
                 return Some(Work { jobs, committed, erasing, is_closing });
             }
 

@@ -135,3 +135,32 @@ fn the_script_goes_through_rewrites_and_new_reused_and_oversized_segments() {
     assert!(test.wal.stats().segments < 7, "old segments are freed: {names:?}");
     assert_eq!(test.wal.entries(ShardId(4)), Some((1, 3)), "two are from the first segment");
 }
+
+/// A follower that catches up submits entries faster than the disk takes them, and learns that they
+/// are committed.
+#[test]
+fn a_committed_position_never_reaches_the_disk_before_the_entries_that_were_submitted_earlier() {
+    const GROUP: ShardId = ShardId(1);
+    let disk = SimDisk::new();
+    let open = |disk: &SimDisk| {
+        let options = WalOptions::default();
+        Wal::open_without_thread(Arc::new(disk.mount()), options, |_| (), || ()).unwrap()
+    };
+    let after_a_kill = || {
+        let group = open(&disk.fork()).1.groups.remove(&GROUP).unwrap();
+        (group.entries, group.committed)
+    };
+
+    let (wal, _) = open(&disk);
+    let entry = Bytes::from(vec![7; 1 << 20]);
+    for index in 0..9 {
+        wal.append(GROUP, index, vec![entry.clone()], Box::new(|_| ()));
+    }
+    let committed = Bytes::from_static(b"up to 8");
+    wal.save_committed(GROUP, committed.clone());
+
+    assert!(wal.work());
+    assert_eq!(after_a_kill(), (Some((0, 7)), None));
+    assert!(wal.work());
+    assert_eq!(after_a_kill(), (Some((0, 8)), Some(committed)));
+}
