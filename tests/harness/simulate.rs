@@ -54,7 +54,8 @@ pub const REGION_LOST: &str = "region_lost";
 pub const DIED_IN_TRANSIT: &str = "died_with_users_in_transit";
 /// The event of a node that dies after it has deleted a state to make room for a snapshot.
 pub const DIED_WITHOUT_STATE: &str = "died_without_state";
-/// The event that a node which has just returned is taken down again, while its log has writes waiting.
+/// The event that a node which has just returned is taken down again, while its log has writes
+/// waiting.
 pub const RELAPSE: &str = "relapse";
 /// The event that followers still ask a leader, although they have elected another.
 pub const STALE_LEADER: &str = "stale_leader";

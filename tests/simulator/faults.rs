@@ -266,7 +266,8 @@ impl Faults {
         }
     }
 
-    /// Starts, advances and ends the stale-leader fault. Kills and most other faults wait meanwhile.
+    /// Starts, advances and ends the stale-leader fault. Kills and most other faults wait
+    /// meanwhile.
     fn keep_leaders_stale(&mut self, world: &World, now: Duration) {
         if let Some(over) = self.stale_leader.take_if(|stale| !stale.step(world)) {
             over.end(world);

@@ -52,10 +52,11 @@
 //!
 //! openraft's timers are off, because they are fixed when a group starts and cannot follow the
 //! distance between nodes. Instead each node pings each other one, and the reply lists the groups
-//! that it leads (`liveness/pings.rs`, ADR 8). When a leader is silent for longer than [`Timing`] and
-//! its measured round trip allow, the other voters campaign in turn, each after a pre-vote
-//! (`group/elections.rs`). Time decides only who leads, never what is safe: nothing relies on a
-//! lease.
+//! that it leads (`liveness/pings.rs`, ADR 8). When a leader is silent for longer than [`Timing`]
+//! and its measured round trip allow, the other voters campaign in turn, each after a pre-vote
+//! (`failover/elections.rs`). Time decides only who leads, never what is safe: nothing relies on a
+//! lease. All these decisions are made by a state machine without I/O in `failover/`, which
+//! `group/monitor.rs` drives.
 //!
 //! A node does its regular work, such as pings, heartbeats and comparing checksums, at the same
 //! instants for all groups and all peers (`environment/ticks.rs`).
@@ -66,17 +67,19 @@
 //!
 //! Many failures are less clean than a crash. A leader whose disk hangs, that nobody can connect
 //! to, or whose entries do not get through raises a [`GroupAlarm`] and stops reporting that it
-//! leads, so the others elect a new leader (`group/monitor.rs`). If only the link between two nodes
-//! is cut, a third one relays their connections (`transport/routes.rs`, ADR 16). A link that loses
-//! only large packets counts as cut, because greetings and some pings are padded
-//! (`transport/wire.rs`). A full disk stops uploads only if the quorum needs it (`requests/quota.rs`).
+//! leads, so the others elect a new leader (`failover/alarms.rs`). If only the link between two
+//! nodes is cut, a third one relays their connections (`transport/routes.rs`, ADR 16). A link that
+//! loses only large packets counts as cut, because greetings and some pings are padded
+//! (`transport/wire.rs`). A full disk stops uploads only if the quorum needs it
+//! (`requests/quota.rs`).
 //!
 //! # Snapshots
 //!
 //! The state on disk is its own snapshot, so building a snapshot only makes a checkpoint. After
 //! that, `upkeep/purge.rs` purges the log, but keeps the entries that some member of the group may
 //! still lack. A follower that needs purged entries pulls the leader's state in pieces
-//! (`replication/transfer.rs`), and then replaces its own state in one step (`repair/snapshots.rs`).
+//! (`replication/transfer.rs`), and then replaces its own state in one step
+//! (`repair/snapshots.rs`).
 //!
 //! # Damage
 //!
@@ -124,9 +127,17 @@
 //! | `cluster` | who this node is, who belongs to its cluster, and which nodes hold which shard |
 //! | `transport` | connections and frames between nodes |
 //! | `replication` | openraft's log, state machine and network, and snapshots |
-//! | `group` | one Raft group: proposals, elections, leadership and voters |
+//! | `liveness` | pings, and what they show of the other nodes |
+//! | `failover` | when a node campaigns, votes and steps down, and where requests go; no I/O |
+//! | `group` | one Raft group: its openraft instance, the driver of its failover, reads and voters |
+//! | `repair` | finding damage in a replica, and fetching a snapshot |
+//! | `shard` | one shard: queueing, forwarding and batching its commands |
 //! | `membership` | forming a cluster, joining it, and moving replicas between its nodes |
-//! | `node` | starting a node, answering clients and other nodes, splits, and status |
+//! | `requests` | the commands, reads and backups of clients, and their routing |
+//! | `status` | what a node shows of itself and of its cluster |
+//! | `split` | deciding on splits, and moving their users |
+//! | `upkeep` | purging logs, deleting what is outdated, and scheduling scrubs |
+//! | `node` | starting a node, its public methods, and its answers to other nodes |
 //!
 //! The ADRs are in `docs/adr`.
 //!

@@ -30,7 +30,8 @@ const YIELD_AFTER_ALARM: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct Alarms {
-    /// A group has one alarm at a time. It is never [`GroupAlarm::NoRoom`], which the repair raises.
+    /// A group has one alarm at a time. It is never [`GroupAlarm::NoRoom`], which the repair
+    /// raises.
     pub(super) current: Option<GroupAlarm>,
     /// Whether entries have waited for seconds, and none was committed.
     ///

@@ -73,7 +73,8 @@ impl ElectionTimer {
         self.elections = 0;
     }
 
-    /// Runs the timer, on a tick at which this node may campaign. Returns whether its turn has come.
+    /// Runs the timer, on a tick at which this node may campaign. Returns whether its turn has
+    /// come.
     pub(super) fn is_due(
         &mut self,
         view: &View,

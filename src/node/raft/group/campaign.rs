@@ -1,4 +1,5 @@
-//! Carries out one campaign: a pre-vote, and then an election. `failover/elections.rs` decides when.
+//! Carries out one campaign: a pre-vote, and then an election. `failover/elections.rs` decides
+//! when.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! One Raft group: its openraft instance, its requests from other nodes, and its voters.
+//! One Raft group: its openraft instance, the driver of its failover, its reads and its voters.
 
 mod campaign;
 pub(crate) mod error;

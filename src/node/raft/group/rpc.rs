@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use oncekey_types::NodeId;
 use openraft::raft::{
     AppendEntriesRequest, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
@@ -111,10 +112,7 @@ impl Group {
         &self,
         mut rpc: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, String> {
-        let view = self.view();
-        let verdict = self.failover.lock().on_vote_request(&view, rpc.vote.leader_id.node_id);
-        drop(view);
-        if verdict == Verdict::Refuse {
+        if self.judge_vote_request(rpc.vote.leader_id.node_id) == Verdict::Refuse {
             return Ok(VoteResponse::new(self.voted_for(), self.log.last(), false));
         }
 
@@ -123,6 +121,11 @@ impl Group {
         // so every request is marked as a transfer to bypass it.
         rpc.leadership_transfer_from = Some(self.current_vote().await?);
         self.raft.vote(rpc).await.map_err(|error| chain(&error))
+    }
+
+    fn judge_vote_request(&self, candidate: NodeId) -> Verdict {
+        let view = self.view();
+        self.failover.lock().on_vote_request(&view, candidate)
     }
 
     /// Handles a leader's announcement that it transfers its leadership. From now on this node may
@@ -146,7 +149,8 @@ impl Group {
     /// Answers [`InstallSnapshot`](crate::replication::network::InstallSnapshot).
     ///
     /// The request carries no data. Unless this replica's state has the entry `needed`, the task in
-    /// `repair/snapshots.rs` fetches a newer state, and the reply is `None` until that is installed.
+    /// `repair/snapshots.rs` fetches a newer state, and the reply is `None` until that is
+    /// installed.
     pub(crate) async fn install_snapshot(
         &self,
         vote: Vote,

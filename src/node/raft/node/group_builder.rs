@@ -245,7 +245,8 @@ impl GroupBuilder {
         Ok(raft)
     }
 
-    /// Starts a Raft group from what is on disk. Also returns the handle to openraft, for the batcher.
+    /// Starts a Raft group from what is on disk. Also returns the handle to openraft, for the
+    /// batcher.
     async fn group(
         &self,
         id: ShardId,
@@ -318,8 +319,8 @@ fn raft_config(config: &NodeConfig) -> Result<openraft::Config, StartError> {
         election_timeout_max: 10_000,
         max_payload_entries: APPEND_ENTRIES_MAX.get() as u64,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.log_entries_max),
-        // openraft must not purge by itself. Only `upkeep::purge` knows which entries followers still
-        // need.
+        // openraft must not purge by itself. Only `upkeep::purge` knows which entries followers
+        // still need.
         max_in_snapshot_log_to_keep: u64::MAX,
         // The queue is large so that incoming appends never wait for room in it. Appends that
         // waited could reach openraft out of order.

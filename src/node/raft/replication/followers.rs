@@ -12,7 +12,7 @@ use crate::transport::link::CallError;
 #[derive(Default)]
 pub(crate) struct Followers {
     /// The error of the last append to each follower, if it failed. openraft only logs these
-    /// errors, but the `monitor` needs them to tell a slow link from one that lets no entries
+    /// errors, but `failover` needs them to tell a slow link from one that lets no entries
     /// through.
     failures: Mutex<BTreeMap<NodeId, String>>,
     /// The last entry that openraft was asked to purge.
@@ -38,7 +38,8 @@ impl Followers {
         self.failures.lock().remove(&follower);
     }
 
-    /// The followers that did not accept the last entries that this node sent, each with the reason.
+    /// The followers that did not accept the last entries that this node sent, each with the
+    /// reason.
     pub(crate) fn failures(&self) -> BTreeMap<NodeId, String> {
         self.failures.lock().clone()
     }

@@ -294,8 +294,8 @@ impl Integrity {
                 let previous = self.change_unless_damaged(Condition::Disputed);
                 if previous.is_some() {
                     // This comparison may have come from a scrub or a backup, which compare only
-                    // once. So wake the task in `repair/compare.rs`, which goes on until the dispute
-                    // is settled.
+                    // once. So wake the task in `repair/compare.rs`, which goes on until the
+                    // dispute is settled.
                     self.challenged.notify_one();
                     tracing::error!(
                         %shard,

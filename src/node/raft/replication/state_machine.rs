@@ -81,7 +81,7 @@ impl StateMachine {
         let awaited = responder.is_some().then_some(last.log_id.index);
 
         failpoint::BEFORE_APPLY.reach();
-        // `group/monitor.rs` raises an alarm when pending work makes no progress. It must also
+        // `failover/alarms.rs` raises an alarm when pending work makes no progress. It must also
         // notice an apply thread that hangs before it reaches the first entry. So the whole job
         // counts as pending work, in addition to each of its entries.
         self.metrics.applying.begin();

@@ -1,5 +1,5 @@
-//! Regular work: [purges](crate::upkeep::purge) the log, deletes what is outdated, and notices groups
-//! that have stopped.
+//! Regular work: [purges](crate::upkeep::purge) the log, deletes what is outdated, and notices
+//! groups that have stopped.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
