@@ -182,8 +182,12 @@ impl LogStore {
     pub(crate) async fn truncate_conflicting(&mut self, applied: LogId) -> Result<(), io::Error> {
         let purged = self.purged();
         let index = applied.index;
-        if purged >= Some(applied) || self.last().is_none_or(|last| last.index < index) {
-            return Ok(());
+        let Some(last) = self.last().filter(|_| purged < Some(applied)) else { return Ok(()) };
+
+        // openraft purges a log that ends before the state, but it compares log ids. It would keep
+        // one that ends with an uncommitted entry of a later term, and then append after a gap.
+        if last.index < index {
+            return if last > applied { self.purge(applied).await } else { Ok(()) };
         }
 
         // Also read the entry before `index`, unless it is purged, because the truncation needs its
@@ -376,7 +380,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.wal.purge(self.group, upto.index, marker, None);
         let mut positions = self.positions.lock();
         positions.purged = Some(upto);
-        positions.last = positions.last.max(Some(upto));
+        // The last entry may have a later term than `upto`, if it was never committed.
+        if positions.last.index() <= Some(upto.index) {
+            positions.last = Some(upto);
+        }
         Ok(())
     }
 }
@@ -531,5 +538,19 @@ mod tests {
         store.truncate_conflicting(id(3, 2)).await.unwrap();
         let _ = wal.work();
         assert_eq!(store.last(), Some(id(1, 1)), "purged entries are in the state");
+    }
+
+    /// The leader of term 3 was deposed, and its successor has committed more entries of term 2, as
+    /// in figure 8 of the Raft paper.
+    #[tokio::test]
+    async fn a_short_log_that_ends_in_a_later_term_continues_after_the_state() {
+        let (wal, mut store) = of(&SimDisk::new(), &[1, 1, 3]).await;
+        store.truncate_conflicting(id(2, 9)).await.unwrap();
+        assert_eq!(store.last(), Some(id(2, 9)));
+
+        let next = Entry { log_id: id(4, 10), payload: EntryPayload::Blank };
+        store.append([next], IOFlushed::noop()).await.unwrap();
+        assert!(wal.work());
+        assert_eq!(wal.entries(GROUP), Some((10, 10)));
     }
 }
