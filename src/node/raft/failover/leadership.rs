@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::{
     failover::view::{RaftView, View},
+    liveness::timing::Timing,
     replication::types::Vote,
 };
 
@@ -56,19 +57,29 @@ impl Leadership {
     /// no election could succeed. After each pause the replica accepts entries for at least as long
     /// as it has paused, because a candidate may need entries before it can win.
     pub(super) fn hold_log(&mut self, view: &View) {
-        if self.log_held_since.is_none_or(|since| view.now() - since > 2 * hold_time(view)) {
+        let hold_time = hold_time(view.peers.timing, view.peers.round_trip);
+        if self.log_held_since.is_none_or(|since| view.now() - since > 2 * hold_time) {
             self.log_held_since = Some(view.now());
         }
     }
 
+    pub(super) fn has_recent_hold(
+        &self,
+        now: Instant,
+        timing: Timing,
+        round_trip: Duration,
+    ) -> bool {
+        self.log_held_since.is_some_and(|since| now - since < hold_time(timing, round_trip))
+    }
+
     /// Whether entries from `leader` are refused at the moment; see [`Self::hold_log`].
     pub(super) fn is_log_held(&self, view: &View, leader: &Vote) -> bool {
-        self.log_held_since.is_some_and(|since| view.now() - since < hold_time(view))
+        self.has_recent_hold(view.now(), view.peers.timing, view.peers.round_trip)
             && *leader == view.raft.vote
             && !self.has_contact_with(view, leader.leader_id.node_id)
     }
 }
 
-fn hold_time(view: &View) -> Duration {
-    view.node_timeout() + 4 * view.peers.round_trip
+fn hold_time(timing: Timing, round_trip: Duration) -> Duration {
+    timing.node_timeout() + 4 * round_trip
 }

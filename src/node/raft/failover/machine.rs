@@ -1,5 +1,7 @@
 //! The state machine of failover for one group on one node.
 
+use std::time::Duration;
+
 use oncekey_types::NodeId;
 use tokio::time::Instant;
 
@@ -15,7 +17,7 @@ use crate::{
         slow_commits::Slowness,
         view::{LocalView, PreVote, RaftView, View},
     },
-    liveness::{messages::Fitness, peer_table::PeerTable},
+    liveness::{messages::Fitness, peer_table::PeerTable, timing::Timing},
     replication::{backlog::WorkStatus, types::Vote},
 };
 
@@ -166,6 +168,11 @@ impl Failover {
     /// Whether entries from `leader` are refused at the moment, so that an election can succeed.
     pub(crate) fn is_log_held(&self, view: &View, leader: &Vote) -> bool {
         self.leadership.is_log_held(view, leader)
+    }
+
+    /// Whether the log may be [held](Self::is_log_held). It spares an append the cost of a view.
+    pub(crate) fn may_hold_log(&self, now: Instant, timing: Timing, round_trip: Duration) -> bool {
+        self.leadership.has_recent_hold(now, timing, round_trip)
     }
 
     /// Whether this node leads the group and can serve it.

@@ -26,8 +26,7 @@ use crate::{
 /// an idle leader.
 const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 
-/// One group and the other nodes at one instant. It is cheap, so every request of another node can
-/// have one.
+/// One group and the other nodes at one instant. It copies no collection.
 pub(crate) struct View {
     pub(crate) group: ShardId,
     pub(crate) raft: RaftView,

@@ -37,6 +37,11 @@ impl Group {
 
     /// Whether entries from `leader` are refused at the moment, so that an election can succeed.
     fn is_log_held(&self, leader: &Vote) -> bool {
+        let round_trip = self.liveness.round_trip();
+        if !self.failover.lock().may_hold_log(Instant::now(), self.liveness.timing, round_trip) {
+            return false;
+        }
+
         let view = self.view();
         self.failover.lock().is_log_held(&view, leader)
     }
