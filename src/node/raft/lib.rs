@@ -188,6 +188,7 @@ pub use oncekey_storage::{
     disk::DiskSpace,
     metrics,
     state::{EngineKind, StateTimes},
+    threshold::Threshold,
     wal::{WalStats, WalTimes},
 };
 pub use repair::scrub::ScrubResult;

@@ -1,9 +1,9 @@
 //! Sizes at which a node changes course: it ends a batch, flushes, evicts or pushes back.
 //!
 //! The code behind a threshold of megabytes never runs in a simulation, whose load is small. So the
-//! simulator lowers such thresholds, as FoundationDB's does. A threshold decides only how work is
-//! divided and paced, never what is stored or answered. Limits on input and the rules of the state
-//! machine are therefore plain constants.
+//! simulator lowers such thresholds, as FoundationDB's does. A threshold decides how work is
+//! divided and paced, and when a caller must try again, but never what a command does. Limits on
+//! input and the rules of the state machine are therefore plain constants.
 
 use std::sync::OnceLock;
 

@@ -2,7 +2,7 @@
 //!
 //! A run is a sequence of rounds. Each starts a cluster on fresh disks, has users publish and
 //! callers fetch through all nodes, injects one fault after the other, then heals all, sends
-//! undecided calls again, drains the pools and checks the history. Every node has a network
+//! undecided calls again, counts the pools and checks the history. Every node has a network
 //! namespace, an address and an ext4 file system of its own.
 //!
 //! The seed repeats which faults are injected in which order, not when the threads of the nodes

@@ -14,7 +14,7 @@ the command. Needs root, iproute2, iptables, e2fsprogs and xfsprogs; clocks are 
 The nodes run the program that ONCEKEY_BIN names, or else the `oncekey` beside this one. Some faults need its feature
 `failpoints`, which the build of `cargo xtask soak` has.
 
-Each round starts a new cluster, injects faults under load, heals the cluster, drains the pools and checks the
+Each round starts a new cluster, injects faults under load, heals the cluster, counts the pools and checks the
 history. Each run has a folder in DIR, with its report and the history and logs of a failed round.";
 
 #[derive(Debug, clap::Args)]

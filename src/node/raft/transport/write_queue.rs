@@ -21,7 +21,8 @@ static QUEUE_MAX_BYTES: Threshold =
 /// The memory of a frame besides its bytes.
 const FRAME_OVERHEAD_BYTES: usize = 64;
 /// Frames that wait together are written with one system call, up to about this size.
-const WRITE_BUFFER_BYTES: usize = 256 * 1024;
+static WRITE_BUFFER_BYTES: Threshold =
+    Threshold::new("write buffer bytes", 256 * 1024).lowered_to(1024);
 /// Frames that are taken from the queue at once.
 static BATCH_MAX: Threshold = Threshold::new("write batch frames", 4096).lowered_to(1);
 
@@ -70,7 +71,7 @@ async fn write(
     mut queue: mpsc::UnboundedReceiver<Bytes>,
     bytes: Arc<AtomicUsize>,
 ) {
-    writer.set_backpressure_boundary(WRITE_BUFFER_BYTES);
+    writer.set_backpressure_boundary(WRITE_BUFFER_BYTES.get());
 
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, BATCH_MAX.get()).await > 0 {

@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use axum::body::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use oncekey_api::Problem;
-use oncekey_raft::{Node, SubmitError};
+use oncekey_raft::{Node, SubmitError, Threshold};
 use oncekey_state_machine::query::{Query, QueryResult, TlogQuery};
 use oncekey_types::Epoch;
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The maximum number of cached tiles. The largest tile has 26 kB.
-const CACHED_MAX: usize = 512;
+static CACHED_MAX: Threshold = Threshold::new("cached tiles", 512).lowered_to(1);
 /// Concurrent reads of tiles that are not in the cache. More wait for their turn.
 const READS_MAX: usize = 2;
 /// Minimum time between two linearizable reads of the length of the log.
@@ -91,7 +91,7 @@ struct Known {
 impl Tiles {
     pub(crate) fn new() -> Self {
         let reads = Semaphore::new(READS_MAX);
-        Self { cached: Cache::new(CACHED_MAX), known: Arc::default(), reads }
+        Self { cached: Cache::new(CACHED_MAX.get()), known: Arc::default(), reads }
     }
 
     /// Returns the bytes of `tile`, or `None` if the log is too short to have it or belongs to

@@ -20,6 +20,7 @@ use futures_util::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt as _},
 };
+use oncekey_raft::Threshold;
 use oncekey_state_machine::{
     command::{Command, ListVersion, TlogList, TlogStep},
     outcome::{Outcome, Refusal, TlogHead, TlogQueued},
@@ -48,7 +49,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of batches in one round. A round must end at some point, because shards whose
 /// queues were empty at its start have to wait for the next one.
-const BATCHES_MAX: usize = 16;
+static BATCHES_MAX: Threshold = Threshold::new("tlog batches", 16).lowered_to(1);
 /// How stale a replica may be for the publisher to trust that its queue is empty.
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(5);
 /// Minimum time between two equal warnings.
@@ -144,7 +145,7 @@ impl Publisher<'_> {
         let busy = join_all(self.app.node.shards().map(check)).await;
         round.waiting = busy.into_iter().flatten().collect();
 
-        for _ in 0..BATCHES_MAX {
+        for _ in 0..BATCHES_MAX.get() {
             if round.waiting.is_empty() {
                 break;
             }
