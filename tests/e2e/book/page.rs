@@ -25,13 +25,23 @@ impl Example {
         let Some(output) = &self.output else { return Ok(()) };
         let mut rest = printed;
         for piece in output.trim_end().split('…') {
-            let found = rest.split_once(piece).with_context(|| {
+            rest = text_after(rest, piece).with_context(|| {
                 format!("{} shows\n{output}but the commands printed\n{printed}", self.place)
             })?;
-            rest = found.1;
         }
         Ok(())
     }
+}
+
+/// What follows the first `piece` in `text`. A JSON number at its end must end there, too, so that
+/// `"count": 1` does not match `"count": 10`.
+fn text_after<'a>(text: &'a str, piece: &str) -> Option<&'a str> {
+    let is_digit = |character: char| character.is_ascii_digit();
+    let before_number = piece.trim_end_matches(is_digit);
+    let ends_with_number = before_number != piece && before_number.trim_end().ends_with("\":");
+
+    let mut rests = text.match_indices(piece).map(|(at, _)| &text[at + piece.len()..]);
+    rests.find(|rest| !(ends_with_number && rest.starts_with(is_digit)))
 }
 
 /// The examples that a test has yet to run.
