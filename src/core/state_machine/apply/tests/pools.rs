@@ -91,7 +91,11 @@ fn a_pool_keeps_its_keys_and_no_other_chunks_wherever_its_head_and_tail_are_in_t
         shard.batch(Vec::new());
         check(&shard);
         let is_last_chunk_open = !tail.is_multiple_of(chunk);
-        assert_eq!(shard.count(Kind::PreKeyChunk), is_last_chunk_open.into(), "{head}..{tail}");
+        assert_eq!(
+            shard.count(Kind::PreKeyChunk),
+            usize::from(is_last_chunk_open),
+            "{head}..{tail}"
+        );
     }
 }
 

@@ -17,7 +17,8 @@ mod garbage;
 mod power_failure;
 mod sizes;
 mod store;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod table_layout;
 mod tables;
 #[cfg(test)]
