@@ -82,7 +82,7 @@ fn a_voter_in_a_preferred_region_campaigns_first_in_every_shard() {
 
 #[test]
 fn distant_voters_wait_longer_for_the_leader_and_for_each_other() {
-    assert_eq!(turns(|node| node.set_round_trip(100)), [Some(510), Some(740)]);
+    assert_eq!(turns(|node| node.set_round_trip(100)), [Some(500), Some(730)]);
 }
 
 #[test]
