@@ -72,7 +72,7 @@ async fn get(client: &HttpsClient, mut url: Uri) -> Result<Bytes, String> {
             .body(Full::default())
             .map_err(|error| error.to_string())?;
         let response = client.send(request, TIMEOUT, limits::KEY_SET_MAX_BYTES).await;
-        let response = response.map_err(|error| format!("cannot connect to {name}: {error}"))?;
+        let response = response.map_err(|error| format!("cannot download {name}: {error}"))?;
 
         let location =
             response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());

@@ -175,7 +175,7 @@ async fn a_node_without_keys_is_not_ready_until_it_has_fetched_them_by_itself() 
     tokens.refresh = Duration::from_secs(3600);
     let node = Fixture::start_with(|config| config.auth = Auth::Tokens(tokens)).await;
     let readiness = async || node.ask_admin(Request::get("/readyz")).await;
-    let why = "the node refuses all tokens, because it cannot load the token keys: cannot connect to https://";
+    let why = "the node refuses all tokens, because it cannot load the token keys: cannot download https://";
     until(async || readiness().await.json()["reasons"][0].to_string().contains(why)).await;
     assert_eq!(node.send(Request::get("/healthz")).await.problem_code(), "not_ready");
     assert_eq!(code(&node, &issuer).await, UNDECIDED);
