@@ -181,25 +181,21 @@ impl LogStore {
     /// never committed.
     pub(crate) async fn truncate_conflicting(&mut self, applied: LogId) -> Result<(), io::Error> {
         let purged = self.purged();
-        let index = applied.index;
-        let Some(last) = self.last().filter(|_| purged < Some(applied)) else { return Ok(()) };
+        if purged >= Some(applied) {
+            return Ok(());
+        }
+
+        if self.log_id_at(applied.index)?.is_some_and(|own| own != applied) {
+            let before = applied.index.checked_sub(1).map(|index| self.log_id_at(index));
+            self.truncate_after(before.transpose()?.flatten().or(purged)).await?;
+        }
 
         // openraft purges a log that ends before the state, but it compares log ids. It would keep
         // one that ends with an uncommitted entry of a later term, and then append after a gap.
-        if last.index < index {
-            return if last > applied { self.purge(applied).await } else { Ok(()) };
+        if self.last().is_some_and(|last| last.index < applied.index && last > applied) {
+            self.purge(applied).await?;
         }
-
-        // Also read the entry before `index`, unless it is purged, because the truncation needs its
-        // log id.
-        let kept = |index| purged.is_none_or(|purged| purged.index < index);
-        let from = index.checked_sub(1).filter(|before| kept(*before)).unwrap_or(index);
-        let entries = self.read(from..index + 1, usize::MAX)?;
-        match entries.as_slice() {
-            [.., at] if at.log_id == applied => Ok(()),
-            [before, _] => self.truncate_after(Some(before.log_id)).await,
-            _ => self.truncate_after(purged).await,
-        }
+        Ok(())
     }
 
     /// Reads and decodes the entries in `range`, up to about `max_bytes`. May block on the disk.
@@ -543,14 +539,16 @@ mod tests {
     /// The leader of term 3 was deposed, and its successor has committed more entries of term 2, as
     /// in figure 8 of the Raft paper.
     #[tokio::test]
-    async fn a_short_log_that_ends_in_a_later_term_continues_after_the_state() {
-        let (wal, mut store) = of(&SimDisk::new(), &[1, 1, 3]).await;
-        store.truncate_conflicting(id(2, 9)).await.unwrap();
-        assert_eq!(store.last(), Some(id(2, 9)));
+    async fn a_log_that_ends_in_a_later_term_continues_after_the_state() {
+        for terms in [&[1, 1, 3][..], &[1, 1, 3, 3], &[1, 1, 3, 3, 3]] {
+            let (wal, mut store) = of(&SimDisk::new(), terms).await;
+            store.truncate_conflicting(id(2, 3)).await.unwrap();
+            assert_eq!(store.last(), Some(id(2, 3)), "{terms:?}");
 
-        let next = Entry { log_id: id(4, 10), payload: EntryPayload::Blank };
-        store.append([next], IOFlushed::noop()).await.unwrap();
-        assert!(wal.work());
-        assert_eq!(wal.entries(GROUP), Some((10, 10)));
+            let next = Entry { log_id: id(4, 4), payload: EntryPayload::Blank };
+            store.append([next], IOFlushed::noop()).await.unwrap();
+            assert!(wal.work());
+            assert_eq!(wal.entries(GROUP), Some((4, 4)), "{terms:?}");
+        }
     }
 }
