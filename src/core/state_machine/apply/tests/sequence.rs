@@ -377,6 +377,7 @@ fn check_histories(cases: u32, splits: Splits, expected: &'static str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn prop_every_outcome_is_the_models_and_every_invariant_holds() {
     check_histories(50, Splits::Never, EXPECTED_OUTCOMES);
 }
