@@ -6,7 +6,7 @@
 //! `group/monitor.rs` drives it with ticks, and `group/rpc.rs` with the requests of other nodes. So
 //! `tests/` can play any scenario by setting a view and advancing the time.
 //!
-//! No decision here can hand out a key twice. Raft is safe whoever campaigns, and no read or write
+//! No decision here can hand out a key twice. Raft is safe with any candidate, and no read or write
 //! relies on a lease.
 //!
 //! # One half failure
