@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"time"
 )
@@ -26,10 +27,15 @@ const (
 var (
 	errBadRequest = errors.New("the request is malformed")
 	errKeysDiffer = errors.New("the server has other keys than the app")
+
+	errOnlyFormerDevices = errors.New("Oncekey has no quorum, and knows none of the user's current devices")
 )
 
-// Backend has no state of its own, so any number of instances can run.
-type Backend struct{ store Store }
+// Backend keeps nothing in memory, so any number of instances can run.
+type Backend struct {
+	store    Store
+	accounts Accounts
+}
 
 // routes has the endpoints of Signal's server that touch keys. docs/backend/signal.md explains them.
 func (b Backend) routes() http.Handler {
@@ -47,11 +53,18 @@ func (b Backend) routes() http.Handler {
 }
 
 func (b Backend) upload(ctx context.Context, request Request) (any, error) {
+	// Take the installation from the app's login, so that the keys can reach no later one.
+	installation, err := b.accounts.Find(request.caller())
+	if err != nil {
+		return nil, err
+	}
+
 	var keys Keys
-	err := request.decode(&keys)
-	if err != nil || keys.IsRegistration() || max(len(keys.Curve), len(keys.Kyber)) > maxPrekeys {
+	err = request.decode(&keys)
+	if err != nil || len(keys.IdentityKey) > 0 || max(len(keys.Curve), len(keys.Kyber)) > maxPrekeys {
 		return nil, errBadRequest
 	}
+	keys.Installation = installation
 	return nil, b.store.Publish(ctx, request.caller(), keys, request.Time)
 }
 
@@ -105,6 +118,14 @@ func (b Backend) fetch(ctx context.Context, request Request) (any, error) {
 		return nil, errNotFound
 	}
 
+	// A node without a quorum may have missed a removal or a new installation.
+	bundles = slices.DeleteFunc(bundles, func(bundle Bundle) bool {
+		return bundle.IsStale && !b.isCurrent(user, bundle.Device)
+	})
+	if len(bundles) == 0 {
+		return nil, errOnlyFormerDevices
+	}
+
 	var reply []object
 	for _, bundle := range bundles {
 		curve, kyber := bundle.Pools.Of(Curve), bundle.Pools.Of(Kyber)
@@ -121,6 +142,11 @@ func (b Backend) fetch(ctx context.Context, request Request) (any, error) {
 		})
 	}
 	return object{"devices": reply}, nil
+}
+
+func (b Backend) isCurrent(user string, device Device) bool {
+	installation, err := b.accounts.Find(Address{user, device.ID})
+	return err == nil && installation.Is(device)
 }
 
 // isRunningOut is true only if the fetch has taken a key. So nobody can wake a device again and
@@ -154,7 +180,7 @@ func (b Backend) link(ctx context.Context, request Request) (any, error) {
 		return nil, err
 	}
 	for user, keys := range registrations {
-		if err := b.store.Publish(ctx, Address{user, request.DeviceID}, keys, request.Time); err != nil {
+		if err := b.addDevice(ctx, Address{user, request.DeviceID}, keys, request.Time); err != nil {
 			return nil, err
 		}
 	}
@@ -166,10 +192,10 @@ func (b Backend) unlink(ctx context.Context, request Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := b.store.Remove(ctx, Address{request.ACI, id}, request.Time); err != nil {
+	if err := b.removeDevice(ctx, Address{request.ACI, id}, request.Time); err != nil {
 		return nil, err
 	}
-	return nil, b.store.Remove(ctx, Address{request.PNI, id}, request.Time)
+	return nil, b.removeDevice(ctx, Address{request.PNI, id}, request.Time)
 }
 
 // changeNumber gets new keys for all devices of the account from its phone.
@@ -211,16 +237,32 @@ func (b Backend) setDevices(ctx context.Context, user string, wanted map[uint32]
 		if _, stays := wanted[device.ID]; stays {
 			continue
 		}
-		if err := b.store.Remove(ctx, Address{user, device.ID}, at); err != nil {
+		if err := b.removeDevice(ctx, Address{user, device.ID}, at); err != nil {
 			return err
 		}
 	}
 	for id, keys := range wanted {
-		if err := b.store.Publish(ctx, Address{user, id}, keys, at); err != nil {
+		if err := b.addDevice(ctx, Address{user, id}, keys, at); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (b Backend) addDevice(ctx context.Context, device Address, keys Keys, at time.Time) error {
+	keys.IsRegistration = true
+	if err := b.store.Publish(ctx, device, keys, at); err != nil {
+		return err
+	}
+	return b.accounts.Save(device, keys.Installation)
+}
+
+// removeDevice ends the login first, so that an outage of the store does not delay that.
+func (b Backend) removeDevice(ctx context.Context, device Address, at time.Time) error {
+	if err := b.accounts.Remove(device); err != nil {
+		return err
+	}
+	return b.store.Remove(ctx, device, at)
 }
 
 // Request comes from a device whose account has two identities: the ACI, which is permanent, and
@@ -266,7 +308,7 @@ func (r Request) decodeRegistrations() (map[string]Keys, error) {
 }
 
 func isCompleteRegistration(keys Keys) bool {
-	return keys.IsRegistration() && keys.SignedPrekey != nil && keys.LastResort != nil
+	return len(keys.IdentityKey) > 0 && keys.SignedPrekey != nil && keys.LastResort != nil
 }
 
 func parseDeviceID(text string) (uint32, error) {

@@ -9,8 +9,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -40,8 +42,25 @@ func NewClient(nodes []string, backendKey string) *Client {
 type Call struct {
 	Method, Path string
 	Body, Reply  any
-	OnBehalfOf   *Address // The device whose rate limits apply.
-	AcceptsStale bool     // The reply of a node without a quorum is better than an error.
+	OnBehalfOf   *Address // The device whose rate limits and idempotency keys apply.
+}
+
+// Write makes the call for a publish or a removal that the backend took at the given time.
+//
+// Oncekey refuses a write whose time is too early, and names a time that would pass. If no attempt
+// can have been applied and the app still waits, a clock was behind, and the write is repeated with
+// that time. Otherwise it may really be late, and must not undo what came after it.
+func (c *Client) Write(ctx context.Context, at time.Time, call func(at int64) Call) error {
+	err := c.Do(ctx, call(at.UnixMilli()))
+	for range maxAttempts {
+		var problem *Problem
+		isRepeatable := errors.As(err, &problem) && problem.Time > 0 && !problem.followsUnknown
+		if !isRepeatable || time.Since(at) > callTimeout {
+			break
+		}
+		err = c.Do(ctx, call(problem.Time))
+	}
+	return err
 }
 
 // Do makes a call. After an error, the call may have taken effect, or may still.
@@ -66,30 +85,37 @@ func (c *Client) sendWithRetries(ctx context.Context, call Call) ([]byte, error)
 	idempotencyKey := hex.EncodeToString(random)
 
 	var staleReply []byte
+	var mayBeApplied bool
 	node := c.current.Load()
 	for attempt := 1; ; attempt++ {
 		reply, err := c.send(ctx, c.nodes[node], idempotencyKey, call)
-		if err == nil && isStale(reply) {
-			// One node may be cut off from the others. A second stale reply suggests an outage.
-			if staleReply != nil {
-				return reply, nil
-			}
-			if call.AcceptsStale {
+		if asOf, isStale := staleAsOf(reply); isStale {
+			// One node may be cut off from the others. Keep the newest reply, in case all are.
+			known, _ := staleAsOf(staleReply)
+			if strings.Contains(call.Path, "allow=stale") && asOf >= known {
 				staleReply = reply
 			}
 			err = fmt.Errorf("Oncekey has no quorum at %s", c.nodes[node])
 		}
+
+		var problem *Problem
+		if errors.As(err, &problem) {
+			problem.followsUnknown = mayBeApplied
+		}
 		if err == nil || !isRetryable(err) {
 			return reply, err
 		}
+		mayBeApplied = mayBeApplied || wasSent(err)
 
-		if attempt == maxAttempts || ctx.Err() != nil {
+		// A single URL may be a load balancer, so it is asked twice.
+		hasAskedAll := attempt >= max(len(c.nodes), 2)
+		if attempt >= max(len(c.nodes), maxAttempts) || ctx.Err() != nil || hasAskedAll && staleReply != nil {
 			if staleReply != nil {
 				return staleReply, nil
 			}
 			return nil, err
 		}
-		time.Sleep(firstBackoff << (attempt - 1))
+		time.Sleep(firstBackoff << min(attempt-1, maxAttempts))
 		node = (node + 1) % int64(len(c.nodes))
 		c.current.Store(node)
 	}
@@ -130,18 +156,24 @@ func (c *Client) send(ctx context.Context, node, idempotencyKey string, call Cal
 	return nil, problem
 }
 
-// isStale reports whether the reply comes from a node without a quorum.
-func isStale(reply []byte) bool {
+// staleAsOf reports whether the reply comes from a node without a quorum, and how new it is then.
+func staleAsOf(reply []byte) (asOf int64, isStale bool) {
 	var fields struct {
-		AsOf *uint64 `json:"as_of"`
+		AsOf *int64 `json:"as_of"`
 	}
-	return json.Unmarshal(reply, &fields) == nil && fields.AsOf != nil
+	if json.Unmarshal(reply, &fields) != nil || fields.AsOf == nil {
+		return 0, false
+	}
+	return *fields.AsOf, true
 }
 
 // Problem is an error response of Oncekey.
 type Problem struct {
 	Status        int
 	Code, Pointer string
+	Time          int64 // A time that Oncekey would have accepted in the write.
+
+	followsUnknown bool // Whether an earlier attempt of the call may have been applied.
 }
 
 func (p *Problem) Error() string {
@@ -149,7 +181,9 @@ func (p *Problem) Error() string {
 }
 
 func (p *Problem) Is(target error) bool {
-	return target == errNotFound && (p.Code == "unknown_user" || p.Code == "unknown_device")
+	// After identity_key_changed, another installation has the address.
+	isGone := p.Code == "unknown_user" || p.Code == "unknown_device" || p.Code == "identity_key_changed"
+	return target == errNotFound && isGone
 }
 
 // statusOf returns 0 if err is no response of Oncekey.
@@ -159,6 +193,12 @@ func statusOf(err error) int {
 		return problem.Status
 	}
 	return 0
+}
+
+// wasSent is false if a request has failed because there was no connection.
+func wasSent(err error) bool {
+	var failure *net.OpError
+	return !errors.As(err, &failure) || failure.Op != "dial"
 }
 
 // isRetryable is false for a rate limit, which lasts longer than an app should wait.

@@ -9,7 +9,7 @@ import (
 )
 
 // Store keeps the devices and their keys. A write has the time at which the backend took the
-// request, so however late it arrives, it undoes no later one.
+// request, so however late it arrives, it undoes no later one. That time must come from time.Now.
 type Store interface {
 	Publish(ctx context.Context, device Address, keys Keys, at time.Time) error
 	Count(ctx context.Context, device Address) (Inventory, error)
@@ -60,19 +60,15 @@ func (b *Bytes) UnmarshalText(text []byte) (err error) {
 	return err
 }
 
-// Keys is what an app sends. Only a registration has an identity key and a registration id.
-// An upload has any of the other fields, and what it leaves out stays as it is.
+// Keys is what an app sends. It names its installation only in a registration, and the backend
+// adds that to an upload. What an upload leaves out stays as it is.
 type Keys struct {
-	IdentityKey    Bytes    `json:"identityKey"`
-	RegistrationID uint32   `json:"registrationId"`
+	Installation
+	IsRegistration bool     `json:"-"`
 	SignedPrekey   *Prekey  `json:"signedPreKey"`
 	LastResort     *Prekey  `json:"pqLastResortPreKey"`
 	Curve          []Prekey `json:"preKeys"`
 	Kyber          []Prekey `json:"pqPreKeys"`
-}
-
-func (k Keys) IsRegistration() bool {
-	return len(k.IdentityKey) > 0
 }
 
 // The remaining types are Oncekey's replies.
@@ -91,7 +87,8 @@ type Inventory struct {
 
 type Bundle struct {
 	Device
-	Pools Pools `json:"one_time_prekeys"`
+	Pools   Pools `json:"one_time_prekeys"`
+	IsStale bool  `json:"-"` // No quorum has confirmed it, so its device may be gone.
 }
 
 // Pool describes a device's one-time prekeys of one kind.

@@ -41,6 +41,6 @@ func serve(store Store, address string) error {
 		return err
 	}
 	fmt.Printf("listening on http://%s\n", listener.Addr())
-	server := http.Server{Handler: Backend{store}.routes(), ReadTimeout: time.Minute}
+	server := http.Server{Handler: Backend{store, Accounts{"accounts"}}.routes(), ReadTimeout: time.Minute}
 	return server.Serve(listener)
 }

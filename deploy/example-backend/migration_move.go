@@ -85,13 +85,14 @@ func (m Migration) move(ctx context.Context, percent int) error {
 }
 
 func (m Migration) moveToOncekey(ctx context.Context, id string) error {
+	var devices map[Address]copiedDevice
 	var drained map[Address]Keys
-	user, err := m.withUser(ctx, id, func(table Table, user LockedUser) error {
+	_, err := m.withUser(ctx, id, func(table Table, user LockedUser) (err error) {
 		if user.InOncekey {
 			return nil
 		}
 		// Step 1: Copy the devices. The lock keeps the copy exact until the switch.
-		devices, err := m.copyDevices(ctx, table, user)
+		devices, err = m.copyDevices(ctx, table, user)
 		if err != nil {
 			return fmt.Errorf("the user stays in the table: %w", err)
 		}
@@ -112,19 +113,25 @@ func (m Migration) moveToOncekey(ctx context.Context, id string) error {
 	}
 
 	// Step 3: Publish the prekeys. After an error they must not return to the table, because
-	// Oncekey may have them, or may still get them.
+	// Oncekey may have them, or may still get them. The lock has ended, so a refusal as stale is
+	// final: the app may have uploaded newer ones.
 	var failures []error
 	for device, keys := range drained {
-		if err := m.oncekey.Publish(ctx, device, keys, user.LockedAt); err != nil {
+		if err := m.oncekey.client.Do(ctx, publishCall(device, keys, devices[device].at)); err != nil {
 			failures = append(failures, fmt.Errorf("the user has moved, but device %d must refill: %w", device.DeviceID, err))
 		}
 	}
 	return errors.Join(failures...)
 }
 
+type copiedDevice struct {
+	Installation
+	at int64 // The time with which Oncekey has accepted its registration.
+}
+
 // copyDevices gives Oncekey exactly the table's devices, with empty pools, and returns them. Prekeys
 // from an earlier move must go, because the app may have deleted their private keys since.
-func (m Migration) copyDevices(ctx context.Context, table Table, user LockedUser) ([]Address, error) {
+func (m Migration) copyDevices(ctx context.Context, table Table, user LockedUser) (map[Address]copiedDevice, error) {
 	// A removal also refuses the registration that a killed move may still have in the network.
 	removed, err := queryAll(ctx, table.db, oneColumn[uint32], `
 		SELECT device_id FROM removals WHERE user_id = $1
@@ -142,32 +149,35 @@ func (m Migration) copyDevices(ctx context.Context, table Table, user LockedUser
 	if err != nil {
 		return nil, err
 	}
-	var devices []Address
+	devices := map[Address]copiedDevice{}
 	for _, row := range rows {
 		device := Address{user.ID, row.ID}
 		keys := Keys{
-			IdentityKey:    row.IdentityKey.Key,
-			RegistrationID: row.RegistrationID,
+			Installation:   Installation{row.IdentityKey.Key, row.RegistrationID},
+			IsRegistration: true,
 			SignedPrekey:   row.SignedPrekey,
 			LastResort:     row.LastResort,
 		}
-		if err := m.oncekey.Publish(ctx, device, keys, user.LockedAt); err != nil {
+		err := m.oncekey.client.Write(ctx, user.LockedAt, func(at int64) Call {
+			devices[device] = copiedDevice{keys.Installation, at}
+			return publishCall(device, keys, at)
+		})
+		if err != nil {
 			return nil, fmt.Errorf("device %d: %w", row.ID, err)
 		}
-		devices = append(devices, device)
 	}
 	return devices, nil
 }
 
 // drainPrekeys deletes the one-time prekeys of the devices, and returns them.
-func drainPrekeys(ctx context.Context, table Table, devices []Address) (map[Address]Keys, error) {
+func drainPrekeys(ctx context.Context, table Table, devices map[Address]copiedDevice) (map[Address]Keys, error) {
 	drain := func(device Address, kind Kind) ([]Prekey, error) {
 		return queryAll(ctx, table.db, oneColumn[Prekey], `
 			WITH drained AS (DELETE FROM prekeys WHERE (user_id, device_id, kind) = ($1, $2, $3) RETURNING *)
 			SELECT prekey FROM drained ORDER BY position`, device.User, device.DeviceID, kind)
 	}
 	drained := map[Address]Keys{}
-	for _, device := range devices {
+	for device, copied := range devices {
 		curve, err := drain(device, Curve)
 		if err != nil {
 			return nil, err
@@ -176,7 +186,7 @@ func drainPrekeys(ctx context.Context, table Table, devices []Address) (map[Addr
 		if err != nil {
 			return nil, err
 		}
-		drained[device] = Keys{Curve: curve, Kyber: kyber}
+		drained[device] = Keys{Installation: copied.Installation, Curve: curve, Kyber: kyber}
 	}
 	return drained, nil
 }

@@ -59,7 +59,7 @@ func (t Table) Devices(ctx context.Context, user string) ([]deviceRow, error) {
 
 // SaveDevice stores all but the one-time prekeys.
 func (t Table) SaveDevice(ctx context.Context, device Address, keys Keys) error {
-	if keys.IsRegistration() {
+	if keys.IsRegistration {
 		if err := t.Remove(ctx, device); err != nil {
 			return err
 		}
@@ -126,7 +126,7 @@ func (t Table) Fetch(ctx context.Context, user string, devices []uint32) ([]Bund
 				return nil, err
 			}
 		}
-		bundles = append(bundles, Bundle{row.Device, pools})
+		bundles = append(bundles, Bundle{Device: row.Device, Pools: pools})
 	}
 	return bundles, nil
 }

@@ -10,24 +10,27 @@ import (
 // Oncekey is the Store of all devices and keys. It has no state.
 type Oncekey struct{ client *Client }
 
-// Publish registers a device, or changes its keys. As in Signal, new one-time prekeys replace the
-// waiting ones of their kind, and a registration empties both pools.
+// Publish registers a device, or changes its keys.
 func (o Oncekey) Publish(ctx context.Context, device Address, keys Keys, at time.Time) error {
+	return o.client.Write(ctx, at, func(at int64) Call { return publishCall(device, keys, at) })
+}
+
+// As in Signal, new one-time prekeys replace the waiting ones of their kind, and a registration
+// empties both pools.
+func publishCall(device Address, keys Keys, at int64) Call {
 	pool := func(kind Kind, prekeys []Prekey, lastResort *Prekey) object {
-		replace := len(prekeys) > 0 || keys.IsRegistration()
+		replace := len(prekeys) > 0 || keys.IsRegistration
 		return object{"kind": kind, "one_time_prekeys": prekeys, "replace": replace, "last_resort": lastResort}
 	}
 	body := object{
-		"time":          at.UnixMilli(),
-		"signed_prekey": keys.SignedPrekey,
-		"pools":         []object{pool(Curve, keys.Curve, nil), pool(Kyber, keys.Kyber, keys.LastResort)},
+		"time":                 at,
+		"identity_key":         object{"kind": "curve25519", "key": keys.IdentityKey},
+		"registration_id":      keys.RegistrationID,
+		"replace_identity_key": keys.IsRegistration, // The backend has verified who owns the account.
+		"signed_prekey":        keys.SignedPrekey,
+		"pools":                []object{pool(Curve, keys.Curve, nil), pool(Kyber, keys.Kyber, keys.LastResort)},
 	}
-	if keys.IsRegistration() {
-		body["identity_key"] = object{"kind": "curve25519", "key": keys.IdentityKey}
-		body["replace_identity_key"] = true // The backend has verified who owns the account.
-		body["registration_id"] = keys.RegistrationID
-	}
-	return o.client.Do(ctx, Call{Method: "POST", Path: devicePath(device) + "/keys", Body: body})
+	return Call{Method: "POST", Path: devicePath(device) + "/keys", Body: body}
 }
 
 // Count also returns the signed and the last-resort prekey, for the key check.
@@ -38,24 +41,30 @@ func (o Oncekey) Count(ctx context.Context, device Address) (Inventory, error) {
 }
 
 // Fetch takes a prekey of each kind from the given devices, or from all if devices is nil.
-// Without a quorum, the bundles have no one-time prekeys, but they still start sessions.
+// Without a quorum, the bundles are stale and have no one-time prekeys, but still start sessions.
 func (o Oncekey) Fetch(ctx context.Context, sender Address, user string, devices []uint32) ([]Bundle, error) {
-	var reply struct{ Bundles []Bundle }
+	var reply struct {
+		Bundles []Bundle
+		AsOf    *int64 `json:"as_of"`
+	}
 	err := o.client.Do(ctx, Call{
-		Method:       "POST",
-		Path:         userPath(user) + "/bundles",
-		Body:         object{"kinds": []Kind{Curve, Kyber}, "devices": devices},
-		OnBehalfOf:   &sender,
-		AcceptsStale: true,
-		Reply:        &reply,
+		Method:     "POST",
+		Path:       userPath(user) + "/bundles?allow=stale",
+		Body:       object{"kinds": []Kind{Curve, Kyber}, "devices": devices},
+		OnBehalfOf: &sender,
+		Reply:      &reply,
 	})
+	for i := range reply.Bundles {
+		reply.Bundles[i].IsStale = reply.AsOf != nil
+	}
 	return reply.Bundles, err
 }
 
 // Remove removes the device that had the address at the given time, and none that was linked later.
 func (o Oncekey) Remove(ctx context.Context, device Address, at time.Time) error {
-	path := fmt.Sprintf("%s?time=%d", devicePath(device), at.UnixMilli())
-	return o.client.Do(ctx, Call{Method: "DELETE", Path: path})
+	return o.client.Write(ctx, at, func(at int64) Call {
+		return Call{Method: "DELETE", Path: fmt.Sprintf("%s?time=%d", devicePath(device), at)}
+	})
 }
 
 func (o Oncekey) Devices(ctx context.Context, user string) ([]Device, error) {

@@ -3,8 +3,13 @@
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, Response, body::Incoming};
-use oncekey_api::{backup::Erasure, diagnosis::Diagnosis, header, path, user::REFUSE_UNKNOWN};
-use oncekey_types::{IdempotencyKey, InstallationId, UserId};
+use oncekey_api::{
+    backup::Erasure,
+    diagnosis::Diagnosis,
+    header, path,
+    user::{ERASURE_TIME, REFUSE_UNKNOWN},
+};
+use oncekey_types::{IdempotencyKey, InstallationId, TimestampMs, UserId};
 
 use crate::nodes::{Admin, AdminError};
 
@@ -17,7 +22,8 @@ pub enum UnknownName {
 }
 
 /// Finds out whether senders, and `sender` in particular, can reach `user`, and if not, why.
-/// Changes nothing.
+/// Changes nothing. Without a quorum, the diagnosis is stale and says so, because an outage is when
+/// users call support.
 ///
 /// # Errors
 ///
@@ -27,10 +33,11 @@ pub async fn diagnose(
     user: &UserId,
     sender: Option<&UserId>,
 ) -> Result<Diagnosis, AdminError> {
-    admin.get(&path::diagnosis(user, sender)).await
+    admin.get(&path::allowing_stale(&path::diagnosis(user, sender))).await
 }
 
-/// Erases `user`, and returns the record that a restore needs to repeat the erasure.
+/// Erases `user`, and returns the record that a restore needs to repeat the erasure. A new erasure
+/// has the current `time`. One without a time may be a retry, so a restored cluster may refuse it.
 ///
 /// # Errors
 ///
@@ -41,12 +48,32 @@ pub async fn erase(
     admin: &Admin,
     user: &UserId,
     key: &IdempotencyKey,
+    time: Option<TimestampMs>,
     unknown: UnknownName,
 ) -> Result<Erasure> {
-    let target = match unknown {
-        UnknownName::Refuse => format!("{}?{REFUSE_UNKNOWN}", path::user(user)),
-        UnknownName::Erase => path::user(user),
-    };
+    let erased = erase_at(admin, user, key, time, unknown).await;
+
+    // If an attempt had been applied, the cluster would know the key, and name no time.
+    let refused = erased.as_ref().err().and_then(|error| error.downcast_ref());
+    match refused {
+        Some(AdminError::Refused { problem, .. }) if problem.extensions.time.is_some() => {
+            let time = problem.extensions.time;
+            erase_at(admin, user, key, time, unknown).await
+        }
+        Some(_) | None => erased,
+    }
+}
+
+async fn erase_at(
+    admin: &Admin,
+    user: &UserId,
+    key: &IdempotencyKey,
+    time: Option<TimestampMs>,
+    unknown: UnknownName,
+) -> Result<Erasure> {
+    let mut query = Vec::from_iter(time.map(|time| format!("{ERASURE_TIME}={}", time.0)));
+    query.extend((unknown == UnknownName::Refuse).then(|| REFUSE_UNKNOWN.to_owned()));
+    let target = format!("{}?{}", path::user(user), query.join("&"));
     let mut headers = HeaderMap::new();
     headers.insert(header::IDEMPOTENCY_KEY, key.as_str().parse()?);
 

@@ -65,13 +65,30 @@ pub struct Call {
     /// Whether the caller has other credentials to try. A rate limit then ends the call at once,
     /// and delays no other call.
     pub has_fallback: bool,
+    /// Whether a single replica may answer while there is no quorum. Only a fetch, a count and the
+    /// read of a user can allow that.
+    pub allows_stale: bool,
 }
 
 impl Call {
     /// Creates a call without an idempotency key. The caller must always choose the credentials: a
     /// token by default could identify the sender of a call that should be anonymous.
     pub fn new(method: Method, path: String, body: Bytes, credentials: Credentials) -> Self {
-        Self { method, path, body, idempotency_key: None, credentials, has_fallback: false }
+        Self {
+            method,
+            path,
+            body,
+            idempotency_key: None,
+            credentials,
+            has_fallback: false,
+            allows_stale: false,
+        }
+    }
+
+    /// Lets a single replica answer while there is no quorum.
+    #[must_use]
+    pub fn allowing_stale(self) -> Self {
+        Self { allows_stale: true, ..self }
     }
 }
 
@@ -170,6 +187,11 @@ impl Attempts {
     fn origin_of(&self, failure: &AttemptFailure) -> String {
         let attempt = self.0.iter().rfind(|attempt| attempt.failure.as_ref() == Some(failure));
         attempt.map(|attempt| format!(" (endpoint {})", attempt.endpoint)).unwrap_or_default()
+    }
+
+    /// Whether a node may have carried out an attempt that has failed.
+    pub fn may_be_applied(&self) -> bool {
+        self.failures().any(|failure| failure.verdict() == AttemptVerdict::Unknown)
     }
 
     /// The number of attempts that failed and were followed by another.

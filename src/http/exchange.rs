@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{Either, select};
 use hyper::HeaderMap;
-use oncekey_api::Code;
+use oncekey_api::{Code, path};
 
 use crate::{
     AttemptFailure, AttemptVerdict, Attempts, Call, CallError, Credentials, Decoder, Endpoint,
@@ -40,6 +40,8 @@ pub(crate) struct Exchange<'a> {
     token_error: Option<TokenError>,
     /// The last reply that was accepted. It may lack a quorum.
     answer: Option<Reply>,
+    /// Whether the next attempt has the query that allows a stale reply.
+    asks_for_stale: bool,
 }
 
 impl<'a> Exchange<'a> {
@@ -61,6 +63,7 @@ impl<'a> Exchange<'a> {
             pauses: Pauses::default(),
             token_error: None,
             answer: None,
+            asks_for_stale: call.allows_stale,
         }
     }
 
@@ -89,6 +92,9 @@ impl<'a> Exchange<'a> {
                 overdue = overdue.or(late_answer);
                 let result = result.and_then(|reply| self.accept(&node, reply));
                 if let Err(failure) = &result {
+                    if self.stop_asking_for_stale(failure) {
+                        continue;
+                    }
                     tracing::debug!(endpoint = %node, failure = failure.kind(), "an attempt failed");
                 }
                 self.attempts.record(node.to_string(), &result, self.attempted.elapsed());
@@ -165,10 +171,15 @@ impl<'a> Exchange<'a> {
             self.shared.pools.renew(only, CallKind::of(self.call));
         }
 
+        let mut call = self.call.clone();
+        if self.asks_for_stale {
+            call.path = path::allowing_stale(&call.path);
+        }
+
         let Plan { connect_timeout, reply_timeout, .. } = plan;
         let attempt = PlannedAttempt {
             shared: Arc::clone(self.shared),
-            call: self.call.clone(),
+            call,
             credentials,
             plan,
             called: self.called,
@@ -208,6 +219,13 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// Returns whether `failure` is that of a node of release 0.1, to which an operator may go back.
+    /// It refuses the query that allows stale replies, and sends them without being asked.
+    fn stop_asking_for_stale(&mut self, failure: &AttemptFailure) -> bool {
+        let AttemptFailure::Problem(problem) = failure else { return false };
+        problem.code == Code::MalformedQuery && std::mem::take(&mut self.asks_for_stale)
+    }
+
     fn time_left(&self) -> Duration {
         self.shared.config.deadline.saturating_sub(self.spent)
     }
@@ -239,7 +257,7 @@ impl<'a> Exchange<'a> {
     /// Turns the attempts into the result of the call.
     fn conclude(self) -> Result<Response<Reply>, CallError> {
         let Self { attempts, answer, .. } = self;
-        let is_unknown = attempts.failures().any(|why| why.verdict() == AttemptVerdict::Unknown);
+        let is_unknown = attempts.may_be_applied();
 
         // Callers take a refusal to mean that nothing has changed. So if an earlier attempt may
         // have been applied, do not report a refusal by a proxy or a refused token, which say

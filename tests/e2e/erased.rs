@@ -1,6 +1,6 @@
 //! An operator erases users, their names get next owners, and the cluster is split or restored.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use hyper::{Method, StatusCode};
@@ -43,7 +43,8 @@ async fn an_erased_name_is_in_no_byte_of_a_new_backup_and_works_for_its_next_own
     let other = cluster.nodes().into_iter().find(|node| *node != leader).context("one node")?;
     let url = format!("{}{}", cluster.endpoint(other), path::user(&name));
     let http = Http::with_timeout(LIMIT);
-    ensure!(http.request(Method::DELETE, &url).await?.status == StatusCode::NO_CONTENT);
+    let erasure = format!("{url}?erasure_time={}", UNIX_EPOCH.elapsed()?.as_millis());
+    ensure!(http.request(Method::DELETE, &erasure).await?.status == StatusCode::NO_CONTENT);
     ensure!(http.request(Method::GET, &url).await?.status == StatusCode::NOT_FOUND);
     expect_refused(&erased).await?;
     let after = Taken::through(&cluster, &cluster.nodes(), ReadFrom::Quorum, 1).await?;

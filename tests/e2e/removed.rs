@@ -51,7 +51,7 @@ async fn a_node_that_was_replaced_while_it_was_down_ends_and_answers_no_fetch() 
         if let Some(status) = cluster.exit_status(late)? {
             return Ok(Seen::Done(status));
         }
-        let headers = [(header::IDEMPOTENCY_KEY, "late")];
+        let headers = [(header::IDEMPOTENCY_KEY, "fetch-at-a-removed-node")];
         let reply = http.json(Method::POST, &url, &headers, &json!({})).await;
         ensure!(!reply.is_ok_and(|reply| reply.status.is_success()), "it answers a fetch");
         Ok(Seen::not_yet("it runs"))

@@ -82,7 +82,7 @@ async fn support_diagnoses_and_erases_users_and_every_node_counts_them() -> Resu
     program::fails(&user(&cluster, SUPPORT, "show mia")?, "was erased").await?;
     counts(&cluster, 4).await?;
     register(&cluster, "mia").await?;
-    ensure!(program::succeeds(&erase).await? == record);
+    program::fails(&erase, "nobody was erased now").await?;
     shows(&cluster, "show mia", "an earlier user with this name was erased").await?;
     counts(&cluster, 5).await?;
 

@@ -14,10 +14,12 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     keys::Published,
     path,
-    user::User,
+    user::{ERASURE_TIME, User},
 };
 use oncekey_client::internal::{Call, Credentials, Method};
-use oncekey_types::{AccessKey, CallerId, DeviceId, InstallationId, PreKeyKind, UserId};
+use oncekey_types::{
+    AccessKey, CallerId, DeviceId, IdempotencyKey, InstallationId, PreKeyKind, UserId,
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -39,7 +41,8 @@ const REGISTERED_KEYS: usize = 8;
 const LARGE_EVERY: u32 = 8;
 /// The full uploads of such an owner.
 const LARGE_UPLOADS: usize = 3;
-/// An erasure takes the time of the cluster, which is further ahead only if most clocks are wrong.
+/// An erasure without a time takes that of the cluster, which is further ahead only if most clocks
+/// are wrong.
 const AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// Lets owners come and go until `is_stopped`. Fails if an erased user or key is back, or if a next
@@ -104,7 +107,10 @@ impl Name<'_> {
         self.pause().await;
 
         if let Some(erased) = self.erased.take() {
-            self.accepted::<IgnoredAny>(&erased.erase, |_| true).await?;
+            let again = self.decide::<IgnoredAny>(&erased.erase, |_| true).await?;
+            let is_refused =
+                matches!(code(&again), Some(Code::StaleWrite | Code::IdempotencyKeyReused));
+            ensure!(is_refused, "the erasure of the last owner got {again:?}");
             self.expect_old_signer_refused(&erased.register).await?;
             self.expect_old_signer_refused(&erased.unsent).await?;
             let read = anonymous(&self.call(Method::Get), erased.access_key);
@@ -120,8 +126,7 @@ impl Name<'_> {
         self.expect_keys_skipped(&mut device, &register).await?;
         let unsent = device.put_access_key(&AccessKey::from_bytes(self.rng.random()))?;
 
-        let erase = Call { idempotency_key: Some(request), ..self.call(Method::Delete) };
-        self.accepted::<IgnoredAny>(&erase, |_| true).await?;
+        let erase = self.erase(request).await?;
         self.pause().await;
         self.refused(&register, Code::StaleWrite).await?;
         let read =
@@ -133,6 +138,32 @@ impl Name<'_> {
         ensure!(matches!(again, Err(Code::UserErased)), "an erased device got {again:?}");
         self.erased = Some(ErasedOwner { register, erase, access_key: key, unsent });
         Ok(())
+    }
+
+    /// Erases the owner with this idempotency `key`, with the time of a clock that may be wrong, or
+    /// with both. Returns the first attempt.
+    async fn erase(&mut self, key: IdempotencyKey) -> Result<Call> {
+        let mut erase = self.call(Method::Delete);
+        let plain = erase.path.clone();
+        let at = |time: u64| format!("{plain}?{ERASURE_TIME}={time}");
+        if self.rng.random_ratio(2, 3) {
+            erase.path =
+                at((self.clock)().0.saturating_add_signed(self.rng.random_range(-9000..2000)));
+        }
+        erase.idempotency_key = (erase.path == plain || self.rng.random()).then_some(key);
+
+        // Nobody else registers the name, so a refusal means that no attempt was applied. A name that
+        // was erased very often needs a time.
+        if let Err(problem) = self.decide::<IgnoredAny>(&erase, |_| true).await? {
+            let time = match problem.code {
+                Code::StaleWrite => problem.extensions.time.context("a stale write got no time")?,
+                Code::MalformedQuery if erase.path == plain => (self.clock)(),
+                _ => bail!("an erasure got {problem}"),
+            };
+            let repeated = Call { path: at(time.0), ..erase.clone() };
+            self.accepted::<IgnoredAny>(&repeated, |_| true).await?;
+        }
+        Ok(erase)
     }
 
     /// Registers `device` with a time after the last erasure, and returns that call or its refusal.
@@ -191,7 +222,8 @@ impl Name<'_> {
         self.accepted::<()>(&device.put_access_key(&new)?, |_| true).await?;
         // Without a pause, so that some replicas still have the old key.
         self.expect_access_key_refused(&anonymous(fetch, old)).await?;
-        self.expect_access_key_refused(&anonymous(&self.call(Method::Get), old)).await?;
+        self.expect_access_key_refused(&anonymous(&self.call(Method::Get).allowing_stale(), old))
+            .await?;
         self.refused(&put_old, Code::StaleWrite).await?;
         self.refused(&put_late, Code::StaleWrite).await?;
         self.expect_prekey(&anonymous(fetch, new), 2).await?;

@@ -148,7 +148,7 @@ impl Fetcher {
     }
 }
 
-/// The call that fetches bundles of `user`.
+/// The call that fetches bundles of `user`, or stale ones if there is no quorum.
 pub fn fetch_call(user: &UserId, request: &IdempotencyKey, fetch: &Fetch) -> Result<Call> {
     Ok(Call {
         method: Method::Post,
@@ -157,6 +157,7 @@ pub fn fetch_call(user: &UserId, request: &IdempotencyKey, fetch: &Fetch) -> Res
         idempotency_key: Some(request.clone()),
         credentials: Credentials::Token,
         has_fallback: false,
+        allows_stale: true,
     })
 }
 

@@ -1,7 +1,7 @@
 //! A messenger's own logins: tokens of a real OpenID provider, from a device, a backend and a web
 //! page.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use axum::{Router, response::Html};
@@ -67,7 +67,9 @@ async fn nodes_find_the_keys_of_a_provider_and_serve_its_users_and_their_backend
 
     let erasing: Token = provider.program_token("oncekey:erase").await?.parse()?;
     let http = Http::default().authorized(Some(erasing.bearer()?));
-    http.request(Method::DELETE, &format!("{one}/v1/users/carol")).await?.expect_success()?;
+    let erasure =
+        format!("{one}/v1/users/carol?erasure_time={}", UNIX_EPOCH.elapsed()?.as_millis());
+    http.request(Method::DELETE, &erasure).await?.expect_success()?;
 
     provider.rotate().await?;
     let renewed = provider.user_token("alice").await?;

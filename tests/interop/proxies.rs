@@ -131,7 +131,7 @@ async fn clients_go_on(
     cluster.kill(NodeId(2))?;
     cluster.kill(NodeId(3))?;
     let health = format!("{proxy}{}", path::HEALTHZ);
-    let bundles = format!("{proxy}{}", path::user_bundles(&UserId::new(BOB)?));
+    let bundles = format!("{proxy}{}?allow=stale", path::user_bundles(&UserId::new(BOB)?));
     wait::until(LIMIT, "a bundle from a node that is not ready", async || {
         let health = http.request(Method::GET, &health).await?.text();
         let key = [("idempotency-key", "without-quorum")];

@@ -316,6 +316,7 @@ async fn count(
     Path((user, _)): Path<(UserId, DeviceId)>,
 ) -> Reply<KeyCounts> {
     store.reply(&user, |record| KeyCounts {
+        as_of: None,
         identity_key: record.identity_key.clone(),
         registration_id: None,
         signed_prekey_id: Some(record.signed_prekey.id),

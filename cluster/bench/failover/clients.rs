@@ -128,8 +128,8 @@ impl Clients {
         let caller = region.target.credentials.caller_header(number);
         let request = Request {
             method: Method::POST,
-            path: path::user_bundles(&self.devices[device].user),
-            headers: format!("{caller}{}: fetch-{number}\r\n", header::IDEMPOTENCY_KEY),
+            path: path::allowing_stale(&path::user_bundles(&self.devices[device].user)),
+            headers: format!("{caller}{}: fetch-{number:016}\r\n", header::IDEMPOTENCY_KEY),
             body: Profile::X25519Only.fetch_body().into(),
             signer: None,
         };

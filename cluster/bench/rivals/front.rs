@@ -263,6 +263,7 @@ async fn count<S: Store>(
     let pools = kinds.into_iter().zip(found.counts);
     let pools = pools.map(|(kind, count)| PoolCount { kind, count, ..PoolCount::default() });
     Ok(Json(KeyCounts {
+        as_of: None,
         identity_key: record.identity_key,
         registration_id: None,
         signed_prekey_id: record.signed_prekey.map(|prekey| prekey.id),

@@ -203,7 +203,7 @@ enum Operation {
     /// Voters move to these regions. Leaders move to the first region that is available, and move
     /// back when a preferred region recovers. Every region without a voter gets a learner (a
     /// non-voting replica) of each shard. A learner never delays a write, and during a network
-    /// partition it still serves bundles, but without one-time prekeys.
+    /// partition it still serves those who allow stale bundles, without one-time prekeys.
     Regions {
         /// Region names, as in the nodes' node.region setting, with the preferred one first.
         #[arg(value_name = "REGION", required_unless_present = "all")]

@@ -285,7 +285,7 @@ fn print_usage(cluster: &Cluster, endpoints: &[String], user: &UserId) {
         "\n\
          Fetch a bundle of {user}. A retry gets the same key from any node.\n\
          Change the idempotency key to get the next one.\n\n  \
-         curl -X POST {}{}{bearer} -H '{}: try-1' -H 'content-type: application/json' -d '{{}}'\n\n\
+         curl -X POST {}{}{bearer} -H '{}: a-key-for-the-first-try' -H 'content-type: application/json' -d '{{}}'\n\n\
          Show the state of the cluster, here or in a browser:\n\n  \
          oncekey cluster --admin {} status\n  \
          {}{}\n\n\

@@ -4,17 +4,21 @@ mod view;
 
 use std::io::{self, IsTerminal as _};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use oncekey_admin::{
     nodes::AdminError,
     users::{self, UnknownName},
 };
+use oncekey_api::{Code, backup::Erasure};
 use oncekey_cli::{logging, output};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{IdempotencyKey, UserId};
 
-use crate::credentials::{Nodes, TokenArguments};
+use crate::{
+    backup,
+    credentials::{Nodes, TokenArguments},
+};
 
 /// Find out why a user cannot be reached, or erase a user.
 #[derive(Debug, Args)]
@@ -72,8 +76,8 @@ struct Erase {
     /// Erase without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Identifies this erasure, so that a retry does not erase someone who has registered the name
-    /// in the meantime. Default: a random key.
+    /// Repeat the erasure that had this key. It does not erase someone who has registered the name in
+    /// the meantime. Default: a new erasure, with a random key.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<IdempotencyKey>,
     /// Erase the name even if it was never registered, so that no later import can create a user
@@ -115,12 +119,15 @@ async fn erase(arguments: &Erase) -> Result<()> {
         confirm(user)?;
     }
 
-    let key = match &arguments.idempotency_key {
-        Some(key) => key.clone(),
-        None => IdempotencyKey::new(format!("{:032x}", rand::random::<u128>()))?,
+    // A key that the operator gives may be that of an earlier run, whose time we do not know.
+    let (key, time) = match &arguments.idempotency_key {
+        Some(key) => (key.clone(), None),
+        None => {
+            (IdempotencyKey::new(format!("{:032x}", rand::random::<u128>()))?, Some(backup::now()))
+        }
     };
     let unknown = if arguments.allow_unknown { UnknownName::Erase } else { UnknownName::Refuse };
-    let erased = users::erase(&admin, user, &key, unknown).await;
+    let erased = users::erase(&admin, user, &key, time, unknown).await;
 
     // After a timeout, the erasure may or may not have happened. A retry needs the same key, or it
     // could erase someone who has registered the name in the meantime.
@@ -131,6 +138,26 @@ async fn erase(arguments: &Erase) -> Result<()> {
             "whether the user is erased is unknown; run the command again with --idempotency-key {}",
             key.as_str()
         ));
+    }
+
+    if let Err(error) = &erased
+        && let Some(AdminError::Refused { problem, .. }) = error.downcast_ref()
+    {
+        // An earlier run has succeeded, and a restore still needs its record.
+        if let Some(next_installation) = problem.extensions.next_installation {
+            output::line(serde_json::to_string(&Erasure {
+                user: user.clone(),
+                next_installation,
+            })?);
+        }
+        if time.is_none()
+            && matches!(problem.code, Code::IdempotencyKeyReused | Code::MalformedQuery)
+        {
+            bail!(
+                "nobody was erased now, because this key may be meant for an earlier owner of the name; to \
+                 erase the present owner, leave out --idempotency-key"
+            );
+        }
     }
 
     output::line(serde_json::to_string(&erased?)?);

@@ -3,8 +3,9 @@
 //! A fetch is idempotent: with the same header `Idempotency-Key`, the same fetch gets the same
 //! one-time prekeys, if it is retried within ten minutes.
 //!
-//! [`OneTimePreKeyStatus::Unavailable`] means that no quorum answered in time. The fetch may still
-//! have taken effect: a retry with the same key gets its one-time prekeys.
+//! [`OneTimePreKeyStatus::Unavailable`] means that no quorum answered in time, and that the
+//! request has allowed a stale reply. The fetch may still have taken effect: a retry with the same
+//! key gets its one-time prekeys.
 
 use oncekey_types::{
     DeviceId, InstallationId, LogIndex, PreKeyKind, Seq, ShardId, SignalRegistrationId,
@@ -74,7 +75,8 @@ pub struct Fetched {
     /// current signed prekeys. It leaves out devices that were removed since, so `bundles` may be
     /// empty.
     pub repeated: bool,
-    /// Set only if no quorum was reachable, so that the reply may be stale. It is the time at which
+    /// Set only if the request has `allow=stale` and no quorum was reachable, so that the reply may
+    /// be stale. It is the time at which
     /// the replica was last known to be up to date, or 0 if its node has not heard from a leader
     /// since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]

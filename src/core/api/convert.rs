@@ -156,9 +156,11 @@ fn pointer_to(part: PublishPart) -> String {
     }
 }
 
-/// Builds the response that counts a device's keys. `low_watermark` is as in [`published`].
+/// Builds the response that counts a device's keys. `as_of` is as in [`user`](user()), and
+/// `low_watermark` as in [`published`].
 pub fn key_counts(
     summary: outcome::DeviceSummary,
+    as_of: Option<TimestampMs>,
     low_watermark: u32,
     now: TimestampMs,
 ) -> keys::KeyCounts {
@@ -185,6 +187,7 @@ pub fn key_counts(
         account_key_reset: summary
             .account_key_reset
             .map(|reset| keys::AccountKeyReset { device: reset.device, at: reset.date }),
+        as_of,
     }
 }
 
@@ -299,6 +302,11 @@ impl From<Refusal> for Problem {
 
             // Retries, fetches and epochs.
             Refusal::IdempotencyKeyReused => (Code::IdempotencyKeyReused, none),
+            Refusal::ErasureOfEarlierOwner { next_installation } => {
+                let next_installation = Some(next_installation);
+                (Code::IdempotencyKeyReused, Extensions { next_installation, ..none })
+            }
+            Refusal::ErasureNeedsTime => (Code::MalformedQuery, none),
             Refusal::OneTimePreKeyRequired { device, kind, withheld } => {
                 let status = if withheld {
                     OneTimePreKeyStatus::Withheld

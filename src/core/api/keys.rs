@@ -25,20 +25,21 @@ pub const LIST_REUSABLE_KEYS: &str = "reusable_keys";
 #[serde(deny_unknown_fields)]
 pub struct PublishKeys {
     /// When you took the request, in Unix milliseconds. Send the same time in every retry. A write
-    /// never undoes one with a later time. It may be up to a minute ahead of the servers' clocks,
-    /// and up to seven days behind.
+    /// that would undo a later one gets `stale_write`. The time may be up to a minute ahead of the
+    /// servers' clocks, and up to seven days behind.
     pub time: TimestampMs,
     /// The cluster's epoch when the keys were made, from the header `Oncekey-Epoch`. If it is set,
     /// a cluster in any other epoch refuses the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
-    /// The device's identity key. A new device must send it, together with a signed prekey, a
-    /// KeyPackage or any opaque prekey. If it is absent, the prekeys are checked against the stored
-    /// identity key.
+    /// The device's identity key. Send it with every publish, so that the keys reach no other
+    /// installation. A new device needs it, together with a signed prekey, a KeyPackage or any
+    /// opaque prekey. If it is absent, the prekeys are checked against the stored identity key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_key: Option<IdentityKey>,
     /// Allows `identity_key` to differ from the stored one. If it does, the device's old prekeys
-    /// are deleted.
+    /// are deleted. It also lets an installation come back that was removed or replaced, so set it
+    /// only in a registration.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub replace_identity_key: bool,
@@ -148,7 +149,8 @@ pub struct Published {
     /// The number of one-time prekeys that were left out, because they wait in a pool or may
     /// have been handed out.
     pub skipped: u32,
-    /// The parts of the request that were left out, because a later write has decided them.
+    /// Empty, unless the cluster still has the cluster version 1. That version leaves out the parts
+    /// of a request that a later write has decided, instead of refusing it.
     pub superseded: Vec<Superseded>,
     /// All pools of the device.
     #[serde(deserialize_with = "crate::later::known_pools")]
@@ -201,6 +203,10 @@ pub struct KeyCounts {
     /// gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account_key_reset: Option<AccountKeyReset>,
+    /// Set only if the request has `allow=stale` and no quorum was reachable. It is the time at which
+    /// the replica was last known to be up to date, or 0 if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub as_of: Option<TimestampMs>,
 }
 
 impl KeyCounts {

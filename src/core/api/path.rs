@@ -35,6 +35,10 @@ pub const HEALTHZ: &str = "/healthz";
 /// prekeys.
 pub const ALLOW_DEGRADED: &str = "allow=degraded";
 
+/// The query parameter with which a fetch, a count, a diagnosis or the read of a user accepts a
+/// reply from a single replica while there is no quorum. Such a reply has `as_of`.
+pub const ALLOW_STALE: &str = "allow=stale";
+
 pub const LIVEZ: &str = "/livez";
 pub const READYZ: &str = "/readyz";
 pub const METRICS: &str = "/metrics";
@@ -87,6 +91,12 @@ pub fn normalized(path: &str) -> String {
 
 pub fn user(user: &UserId) -> String {
     USER.replace("{user}", &segment(user))
+}
+
+/// Adds [`ALLOW_STALE`] to a `path`, which may have a query.
+pub fn allowing_stale(path: &str) -> String {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    format!("{path}{separator}{ALLOW_STALE}")
 }
 
 /// Path and query of [`DIAGNOSIS`].

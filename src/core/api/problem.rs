@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use oncekey_types::{DeviceId, Epoch, PreKeyKind, Seq, TimestampMs};
+use oncekey_types::{DeviceId, Epoch, InstallationId, PreKeyKind, Seq, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use crate::{later, prekey_status::OneTimePreKeyStatus};
@@ -94,10 +94,10 @@ codes! {
     /// header that `detail` names.
     MalformedHeader = "malformed_header", 400, "A header is malformed", No;
     /// The operation requires the header `Idempotency-Key`, and the request has none. Send a random
-    /// key, and reuse it for every retry of this request.
+    /// key, and reuse it for every retry of this request. An erasure may have `erasure_time` instead.
     IdempotencyKeyMissing = "idempotency_key_missing", 400, "The idempotency key is missing", No;
-    /// An anonymous fetch has an idempotency key that is too short to be random. Use at least 22
-    /// characters, such as 16 random bytes in base64url.
+    /// A fetch that names no sender has an idempotency key that is too short to be random. Use at
+    /// least 22 characters, such as 16 random bytes in base64url.
     IdempotencyKeyTooShort = "idempotency_key_too_short", 400, "The idempotency key is too short", No;
     /// The `time` of a write is more than a minute ahead of the servers' clocks, or more than seven
     /// days behind. Send Unix milliseconds, and check your clock against the `time` in the error.
@@ -162,8 +162,8 @@ codes! {
     UnknownUser = "unknown_user", 404, "The user has no registered device", No;
     /// The user has no registered device with this id. A sender should read the user's devices
     /// again. A publish registers the device if it has `identity_key` and a signed prekey, a
-    /// KeyPackage or any opaque prekey. If it has set `unless_removed` and the device was removed,
-    /// the error has `last_write`.
+    /// KeyPackage or any opaque prekey. If that installation was removed or replaced, the error has
+    /// `last_write`, and only a registration with `replace_identity_key` brings it back.
     UnknownDevice = "unknown_device", 404, "The device is not registered", No;
     /// An operator's request names a node that the cluster does not know. Look up the id with
     /// `oncekey cluster status`.
@@ -175,9 +175,9 @@ codes! {
     /// again.
     RequestTimeout = "request_timeout", 408, "The body did not arrive in time", Yes;
 
-    /// The write would undo a later removal, erasure, restore or access key, or a later publish
-    /// with all that a registration needs. The `time` in the error is the earliest that it could
-    /// have had. Drop a write that was delayed. If it is new, check the clocks of all writers.
+    /// The write would undo one with a later or the same time, and has changed nothing. If this was
+    /// its first attempt, send it again with the `time` in the error. Drop a retry, and a write
+    /// that was delayed.
     StaleWrite = "stale_write", 409, "A later write has superseded this one", No;
     /// The device is registered with another identity key. If the app was installed again, publish
     /// with `replace_identity_key`, which deletes the old prekeys and changes the safety number.
@@ -264,7 +264,8 @@ codes! {
     /// encoding and its user id.
     InvalidDeviceList = "invalid_device_list", 422, "The device list is not valid", No;
     /// The caller has already used this idempotency key for a request with different content. Use a
-    /// new key for each request, and repeat a key only in a retry.
+    /// new key for each request, and repeat a key only in a retry. If the key has erased an earlier
+    /// owner of the name, the error has `next_installation`, and the present owner stays.
     IdempotencyKeyReused =
         "idempotency_key_reused", 422, "The idempotency key was used for another request", No;
 
@@ -275,7 +276,7 @@ codes! {
     /// another node, or later with backoff.
     Overloaded = "overloaded", 503, "The node is overloaded", Yes;
     /// No quorum of replicas answered in time, and a write may have been applied. Send the same
-    /// request again.
+    /// request to another node. A fetch or a read can accept a stale reply, with `?allow=stale`.
     NoQuorum = "no_quorum", 503, "No quorum is available", Unknown;
     /// The node is shutting down and did not accept the request. Retry at another node.
     ShuttingDown = "shutting_down", 503, "The node is shutting down", Yes;
@@ -283,7 +284,7 @@ codes! {
     /// another node or later; if the error persists, the operator must check the issuer.
     TokenKeysUnavailable = "token_keys_unavailable", 503, "The keys for verifying tokens are not available", Yes;
     /// The node cannot serve the request yet, for example because it is starting, has not joined a
-    /// cluster, or a restore is running. Retry at another node or later.
+    /// cluster, has no time that a majority of clocks confirms, or a restore is running. Retry at another node or later.
     NotReady = "not_ready", 503, "The node is not ready", Yes;
     /// The node could not answer in time, and a write may have been applied. Send the same request
     /// again.
@@ -344,6 +345,10 @@ pub struct Extensions {
     /// The `time` of the last write of a device that was removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_write: Option<TimestampMs>,
+    /// What an erasure has returned in `Oncekey-Next-Installation`, if its retry is refused because
+    /// the name has a new owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_installation: Option<InstallationId>,
     /// The sequence number that the user's next device list should have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<Seq>,

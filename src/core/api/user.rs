@@ -16,6 +16,9 @@ use crate::{Problem, later};
 /// that name.
 pub const REFUSE_UNKNOWN: &str = "unknown=refuse";
 
+/// The query parameter with the Unix time in milliseconds at which the caller took an erasure.
+pub const ERASURE_TIME: &str = "erasure_time";
+
 /// Reply to `GET` [`USER`](crate::path::USER).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -24,7 +27,8 @@ pub struct User {
     /// The user's devices, in the order of their ids.
     pub devices: Vec<Device>,
     pub device_list: Option<DeviceList>,
-    /// Set only if no quorum was reachable, so that the reply may be stale. It is the time at which
+    /// Set only if the request has `allow=stale` and no quorum was reachable, so that the reply may
+    /// be stale. It is the time at which
     /// the replica was last known to be up to date, or 0 if its node has not heard from a leader
     /// since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]

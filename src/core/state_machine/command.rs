@@ -106,12 +106,15 @@ pub enum Command {
     Release(Release),
     /// Take over users in a split. Only the leader of the shard that has released them sends it.
     Ingest(Box<Ingest>),
-    /// Delete all records of a user.
+    /// Delete all records of the user who has a name now.
     Erase(Erase),
     /// Set or rotate the access key of a user.
     PutAccessKey(PutAccessKey),
     /// Delete used keys and chunks of erased accounts. Only the shard's leader proposes it.
     Sweep(Sweep),
+    /// Delete all records of the user who had a name at this time; see [`PublishKeys::time`]. It
+    /// needs [`ClusterVersion::SECOND`].
+    EraseAt(Erase, TimestampMs),
 }
 
 impl Command {
@@ -122,7 +125,7 @@ impl Command {
             Self::RemoveDevice(command) => Some(&command.user),
             Self::PutDeviceList(command) => Some(&command.user),
             Self::Fetch(command) => Some(&command.user),
-            Self::Erase(command) => Some(&command.user),
+            Self::Erase(command) | Self::EraseAt(command, _) => Some(&command.user),
             Self::PutAccessKey(command) => Some(&command.user),
             Self::PublishKeys(command) => Some(&command.user),
             Self::Restore(_)
@@ -334,8 +337,13 @@ impl PublishKeys {
         is_reachable && can_authenticate && self.mode != PublishMode::Update
     }
 
-    /// Whether it would register its device again after a removal, for which a signature alone is
-    /// not enough.
+    /// Whether it may bring back an installation that has ended. A signed publish says so with its
+    /// authentication key, which a refill does not have.
+    pub(crate) fn may_return(&self) -> bool {
+        self.mode == PublishMode::ReplaceIdentity || self.signed.is_some()
+    }
+
+    /// Whether it would register an unknown device, for which a signature alone is not enough.
     pub(crate) fn can_register(&self) -> bool {
         let has_token = self.signed.as_ref().is_none_or(|signed| signed.by.token != Token::Missing);
         self.can_install() && has_token
@@ -349,7 +357,8 @@ pub enum PublishMode {
     Update,
     /// It may register the device, or begin a new installation with the same identity key.
     Register,
-    /// It may also begin a new installation with another identity key.
+    /// It may also begin a new installation with another identity key, or bring back one that has
+    /// ended.
     ReplaceIdentity,
     /// It may only register a device that the cluster has never had.
     Import {
@@ -397,7 +406,8 @@ pub struct RemoveDevice {
 pub struct Erase {
     pub user: UserId,
     /// A second erasure of this name with the same key counts as a retry. So it does not erase a
-    /// new user who has registered under the name in the meantime.
+    /// new user who has registered under the name in the meantime. It is random if the caller has
+    /// sent none.
     pub idempotency_key: IdempotencyKey,
     /// Only an operator may erase a user whose devices sign their requests.
     pub by: Token,

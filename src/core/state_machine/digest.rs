@@ -4,14 +4,14 @@
 //! `x` with a length prefix, `u16 length of x ‖ x`. Numbers are big-endian.
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, UserId,
+    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, SignalRegistrationId, UserId,
     key::{IdentityKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A short hash of a device id, an identity key and an authentication key.
+/// A short hash of a device id, an identity key, and an authentication key or a registration id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstallationTag(pub(crate) u64);
 
@@ -145,16 +145,20 @@ pub(crate) fn caller(user: &UserId, caller: Option<&CallerId>) -> CallerTag {
 }
 
 /// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ u32 device ‖ lp(identity key)
-/// ‖ lp(authentication key))`.
+/// ‖ lp(authentication key) [‖ u32 registration id])`.
 pub(crate) fn installation(
     device: DeviceId,
     identity: &IdentityKey,
     authentication_key: &ByteString,
+    registration_id: Option<SignalRegistrationId>,
 ) -> InstallationTag {
     let mut hash = Hash::new("Oncekey v1 installation");
     hash.u32(device.0);
     hash.lp(&identity.key.0);
     hash.lp(&authentication_key.0);
+    if let Some(registration_id) = registration_id {
+        hash.u32(registration_id.0);
+    }
     InstallationTag(hash.finish_short())
 }
 

@@ -38,7 +38,7 @@
 //!
 //! 1. `apply/rights.rs` decides whether the sender may write for the device.
 //! 2. `apply/order.rs` compares the time at which the caller took the request with those of earlier
-//!    writes, so that a late attempt cannot undo a later one.
+//!    writes, and refuses a late attempt that would undo a later one.
 //! 3. `apply/used_keys.rs` looks up the hash of each key. The known ones are skipped, which is why
 //!    a key that was handed out cannot come back.
 //! 4. `apply/publish.rs` registers the device if necessary (`apply/devices.rs`), rotates its signed

@@ -63,7 +63,8 @@ pub struct Published {
     /// The number of one-time prekeys that were skipped because they wait in a pool, or may
     /// have been handed out.
     pub skipped: u32,
-    /// The parts that were not applied, because a later write has decided them.
+    /// The parts that were not applied, because a later write has decided them. Only the first
+    /// cluster version leaves parts out.
     pub superseded: Vec<Superseded>,
     /// All pools of the device.
     pub pools: Vec<PoolSummary>,
@@ -288,8 +289,8 @@ pub enum Refusal {
     )]
     DeviceNotListed,
     #[error(
-        "the device has another identity key; to replace it and drop all its prekeys, send the new \
-         `identity_key` with `replace_identity_key`"
+        "the device has another identity key; if the user has registered again, send the new \
+         `identity_key` with `replace_identity_key`, which drops all prekeys; drop a refill"
     )]
     IdentityKeyChanged,
     #[error(
@@ -301,13 +302,18 @@ pub enum Refusal {
         "the device is already registered, or was imported with other keys; it keeps the keys that it has"
     )]
     ImportOfExistingDevice,
-    /// The publish asks not to bring back an installation that was removed.
-    #[error("the device was removed; to register it anyway, leave out `unless_removed`")]
-    DeviceWasRemoved { last_write: TimestampMs },
-    /// The write is from before an `event` that it must not undo, which was at `earliest`.
+    /// The publish is from an installation that has ended, and does not ask to bring it back.
     #[error(
-        "{event}, so this write's time {time} is too early, and {earliest} is the earliest; drop a \
-         write that was delayed; if it is new, check the clocks of all writers"
+        "this installation of the device was removed or replaced, so drop a refill and log the app \
+         out; only if the user has registered again, send `replace_identity_key`, or sign the publish \
+         without `unless_removed`"
+    )]
+    DeviceWasRemoved { last_write: TimestampMs },
+    /// The write is from before an `event` that it must not undo. It would pass with the time
+    /// `earliest`.
+    #[error(
+        "{event}, so this write's time {time} is too early; if it is new, send it again with the \
+         time {earliest}; drop it if it was delayed, or an attempt has ended without an answer"
     )]
     StaleWrite { time: TimestampMs, earliest: TimestampMs, event: LaterEvent },
     #[error(
@@ -318,6 +324,18 @@ pub enum Refusal {
     /// An app has one private key for each id, so one of the two keys could no longer decrypt.
     #[error("a one-time prekey has the id {id} of the last-resort prekey; give it another id")]
     IdOfLastResort { part: PublishPart, id: OneTimePreKeyId },
+    /// An erasure has the idempotency key of an earlier one, which has returned this id.
+    #[error(
+        "this idempotency key has erased an earlier owner of the name, and the present owner stays; \
+         to erase the present owner, use a new key"
+    )]
+    ErasureOfEarlierOwner { next_installation: InstallationId },
+    #[error(
+        "this may be the retry of an erasure of an earlier owner of the name, because the cluster \
+         was restored or the name was erased many times; send `erasure_time`, the Unix time in \
+         milliseconds at which you took the request"
+    )]
+    ErasureNeedsTime,
 }
 
 /// What has happened after the time of a write, and so refuses it.
@@ -327,10 +345,14 @@ pub enum LaterEvent {
     Restore,
     #[error("the device was removed, or its user was erased")]
     Removal,
-    #[error("the device has registered, or has again published all that a registration needs")]
+    #[error("the device has registered")]
     Installation,
     #[error("the user has another access key")]
     AccessKey,
+    #[error("the device has published other prekeys")]
+    PreKeys,
+    #[error("every device of the name has registered, perhaps for a new owner")]
+    Owner,
 }
 
 /// The part of a command that is malformed.

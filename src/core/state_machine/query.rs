@@ -260,8 +260,9 @@ fn summary(
     for pool in &entry.pools {
         let mut summary = pool_summary(&record, pool);
         if list.ids || pool.kind.has_expiry() {
-            let index = read(state, &PoolIndexKey(user, device, pool.kind))?.unwrap_or_default();
-            let mut waiting = index.waiting(pool)?;
+            let mut index =
+                read(state, &PoolIndexKey(user, device, pool.kind))?.unwrap_or_default();
+            let mut waiting = index.take_waiting(pool)?;
 
             // Lifetimes differ, so an expired key can be anywhere in the pool.
             waiting.retain(|key| !key.has_expired(now));

@@ -29,8 +29,12 @@ impl ClusterVersion {
     /// The version of the first release.
     pub const FIRST: Self = Self(1);
 
+    /// The version of release 0.2. A publish is applied whole or refused, an installation that has
+    /// ended stays away, and an erasure can have a time.
+    pub const SECOND: Self = Self(2);
+
     /// The highest version that this binary supports.
-    pub const SUPPORTED: Self = Self::FIRST;
+    pub const SUPPORTED: Self = Self::SECOND;
 
     /// A later version that only test builds have. Its rules change what registrations and fetches
     /// write: the installation ids of a new user begin at 1000, and idempotency records last one

@@ -32,8 +32,8 @@ pub const CALLER_ID_MAX_BYTES: usize = 255;
 pub const CLUSTER_NAME_MAX_BYTES: usize = 64;
 /// Length of an idempotency key in bytes.
 pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 64;
-/// Minimum length of the idempotency key of an anonymous fetch in bytes. It is the length of 16
-/// random bytes in base64url.
+/// Minimum length of the idempotency key of a fetch that names no sender, in bytes. It is the
+/// length of 16 random bytes in base64url.
 pub const ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES: usize = 22;
 
 /// How far the time of a write may be ahead of a node's clock. A clock that is ahead

@@ -108,7 +108,7 @@ async fn act(
     };
     let key = text(header::IDEMPOTENCY_KEY);
     let caller = text(header::CALLER);
-    let path = request.uri().path().to_owned();
+    let path = request.uri().to_string();
     let body = request.into_body().collect().await.unwrap().to_bytes();
     seen.lock().push(Seen { node: number, key, caller: caller.unwrap(), path, body });
     let act = script.lock().pop_front().unwrap_or(Act::Answer);
@@ -191,6 +191,18 @@ async fn a_node_is_asked_once_more_after_a_lost_connection() {
         assert!(answer.attempts.failures().all(|why| why.verdict() == AttemptVerdict::Unknown));
         assert_eq!(nodes.asked(), [0, 0, 1]);
     }
+}
+
+#[tokio::test]
+async fn a_node_that_refuses_to_be_asked_for_a_stale_reply_is_asked_once_without() {
+    let refuse = Act::Problem(Code::MalformedQuery);
+    let nodes = Nodes::start(&[&[refuse.clone(), Act::Answer, refuse.clone(), refuse]]).await;
+    let call = async || nodes.client().call::<u32>(&fetch().allowing_stale()).await;
+    assert_eq!(call().await.unwrap().reply, 7);
+    assert_eq!(call().await.unwrap_err().refusal().unwrap().code, Code::MalformedQuery);
+
+    let asks = nodes.seen().into_iter().map(|seen| seen.path.ends_with("/bundles?allow=stale"));
+    assert_eq!(asks.collect::<Vec<_>>(), [true, false, true, false]);
 }
 
 #[tokio::test]

@@ -176,6 +176,7 @@ pub use cluster::{
     state::{ClusterRefusal, MemberState, MembershipChange},
     version::{NodeVersions, VersionRefusal, VersionState},
 };
+pub use environment::cluster_clock::ClockReading;
 pub use environment::{Environment, fault::Fault, trace};
 pub use failover::alarm::GroupAlarm;
 pub use group::voters::ChangeError;

@@ -25,9 +25,10 @@ use crate::{
     },
     config::auth,
     http::{
-        extract::{self, Idempotency, Params},
+        extract::{self, Params},
         listener::serve_http,
         proxy_protocol,
+        query::{self, QueryParams},
         reply::Rejection,
         timeouts::Timeouts,
     },
@@ -89,12 +90,15 @@ async fn target(mut head: Parts) -> Result<String, Rejection> {
         return Ok(path::events(&user, device));
     }
 
-    let key = Idempotency::from_request_parts(&mut head, &()).await;
-    let key = key.map(|Idempotency(key)| key.to_string()).unwrap_or_default();
+    let key = extract::idempotency_key(&head).ok().flatten();
+    let key = key.map(|key| key.to_string()).unwrap_or_default();
+    for operation in [QueryParams::Count, QueryParams::Diagnosis, QueryParams::Erasure] {
+        let _ = operation.check(&head.uri);
+    }
     let params = Params::from_request_parts(&mut head, &()).await?;
     let user = params.get("user")?;
     let Ok(device) = params.get("device") else { return Ok(path::user(&user) + &key) };
-    Ok(match extract::removal_time(&head.uri) {
+    Ok(match query::removal_time(&head.uri) {
         Ok(time) => path::remove_device(&user, device, time),
         Err(_) => path::device(&user, device),
     })

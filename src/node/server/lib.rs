@@ -23,8 +23,8 @@
 //!    takes a permit for the request.
 //! 4. `handlers/bundles.rs` turns the request into a command and calls `Node::fetch` of
 //!    `oncekey-raft`, which finds the leader of Bob's shard and returns when the command is
-//!    committed and applied. Without a quorum, the handler reads a replica instead, and the bundles
-//!    have no one-time prekeys.
+//!    committed and applied. Without a quorum, the handler reads a replica instead if the request
+//!    allows that, and the bundles have no one-time prekeys.
 //! 5. `http/reply.rs` writes the response, and admission charges its bytes.
 //!
 //! # A publish
@@ -38,7 +38,7 @@
 //!    `keys/publish.rs` check every key, on a thread of `app/workers.rs` unless the request is
 //!    small.
 //! 3. It hands them to `Node::write` as one command. The state machine decides which keys are new,
-//!    and what a later write has superseded.
+//!    and whether the publish would undo a later write.
 //!
 //! # Design
 //!

@@ -24,23 +24,29 @@ export interface ClientOptions {
 export type CallOptions = Pick<Request, "signal" | "signer">;
 /**
  * `time` orders a write among the others of its device, in Unix milliseconds. The default is now.
- * If you may delay or repeat the call, pass the time at which you took the app's request.
+ * If you may delay or repeat the call, pass the time at which you took the app's request. The call
+ * is then refused with `stale_write` if it would undo a later one.
  */
 export type WriteOptions = CallOptions & { time?: number };
 /**
+ * With `allowStale`, a single node may answer while the cluster has no quorum. Such a reply has
+ * `as_of`, and may show devices that were removed. Use only those that you know to be current.
+ */
+export type StaleOptions = CallOptions & { allowStale?: boolean };
+/**
  * With the other user's `accessKey`, a request is anonymous. With `onBehalfOf`, a backend names the
  * sender, whose rate limits then apply. With `onBehalfOfDevice` too, each of the sender's devices
- * has its own limit of fetches. Pass an `idempotencyKey` if you may repeat a fetch within ten
- * minutes; the default is a random one.
+ * has its own limit of fetches and its own idempotency keys. Pass an `idempotencyKey` if you may
+ * repeat a fetch within ten minutes; the default is a random one.
  */
-export type ReadOptions = CallOptions & {
+export type ReadOptions = StaleOptions & {
   accessKey?: string;
   onBehalfOf?: string;
   onBehalfOfDevice?: number;
   idempotencyKey?: string;
 };
 /** `list` adds the ids of the one-time prekeys, or the signed prekey and the last-resort keys. */
-export type CountOptions = CallOptions & { list?: readonly ("ids" | "reusable_keys")[] };
+export type CountOptions = StaleOptions & { list?: readonly ("ids" | "reusable_keys")[] };
 export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly number[] };
 /** The epoch rises when the cluster is restored from a backup. */
 export type Reply<T> = T & { epoch: number };
@@ -48,6 +54,7 @@ export type Outcomes<T> = Map<string, T | RefusedError | UnavailableError>;
 
 const USERS_PER_REQUEST = 64;
 const TOKEN_TRIES = 3;
+const WRITE_TRIES = 4;
 
 /**
  * The HTTP API with retries and failover. Calls fail with a {@link RefusedError} or an
@@ -68,13 +75,13 @@ export class Client {
 
   /**
    * Publishes keys atomically. It registers an unknown device, and skips keys that the cluster
-   * knows. It never undoes a write with a later time: it then leaves out the `superseded` parts,
-   * or is refused with `stale_write`.
+   * knows. Send `identity_key` and `registration_id` every time, and `replace_identity_key` only in
+   * a registration.
    */
   async publish(user: string, device: number, keys: wire.Keys, options?: WriteOptions): Promise<Reply<wire.Published>> {
     const path = `${devicePath(user, device)}/keys`;
-    const body = JSON.stringify({ ...keys, time: options?.time ?? Date.now() });
-    return this.call({ method: "POST", path, body, expects: "added" }, options);
+    const bodyAt = (time: number) => JSON.stringify({ ...keys, time });
+    return this.#write((time) => ({ method: "POST", path, body: bodyAt(time), expects: "added" }), options);
   }
 
   /**
@@ -96,12 +103,30 @@ export class Client {
   }
 
   /**
-   * Removes a device. It also succeeds if there is none. If the device has registered after the
-   * removal's time, it stays, and the call is refused with `stale_write`.
+   * Removes a device. It also succeeds if there is none. If you pass a `time`, and the device has
+   * registered after it, the device stays.
    */
   async remove(user: string, device: number, options?: WriteOptions): Promise<void> {
-    const path = `${devicePath(user, device)}?time=${options?.time ?? Date.now()}`;
-    await this.call({ method: "DELETE", path, expects: "no content" }, options);
+    const path = devicePath(user, device);
+    await this.#write((time) => ({ method: "DELETE", path: `${path}?time=${time}`, expects: "no content" }), options);
+  }
+
+  /**
+   * Makes a write. A new one that is refused for its time has a wrong clock, so it is repeated with
+   * the time in the error. But if an attempt may have been applied, or the caller has given the
+   * time, the write may really be late.
+   */
+  async #write<T>(requestAt: (time: number) => Request, options: WriteOptions = {}): Promise<Reply<T>> {
+    let time = options.time ?? Date.now();
+    for (let tries = 1; ; tries++) {
+      try {
+        return await this.call<T>(requestAt(time), options);
+      } catch (error) {
+        const isNew = options.time === undefined && tries < WRITE_TRIES;
+        if (!isNew || !isRefusal(error, "stale_write", "clock_skew") || error.followsAttempt) throw error;
+        time = error.problem.time ?? time;
+      }
+    }
   }
 
   /**
@@ -181,6 +206,8 @@ export class Client {
     const retryUntil = performance.now() + (timeoutMs ?? 30_000);
     const deadline = { retryUntil, allowsSlowLink: !backendKey && !timeoutMs };
 
+    const separator = request.path.includes("?") ? "&" : "?";
+    const path = options.allowStale ? `${request.path}${separator}allow=stale` : request.path;
     const headers: Record<string, string> = { "content-type": "application/json" };
     const isFetch = request.path.endsWith("/bundles");
     if (isFetch) headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
@@ -197,6 +224,7 @@ export class Client {
 
     // `Nodes` does the retries and the failover. This loop only repeats the call with a fresh token
     // if the cluster has refused the previous one.
+    let followsAttempt = false;
     for (let tries = 1; ; tries++) {
       if (token && !isAnonymous) {
         const getToken = async () => ({ token: await token({ refresh: tries > 1 }) });
@@ -208,8 +236,10 @@ export class Client {
         headers.authorization = `Bearer ${headerValue("token", result.token)}`;
       }
 
-      const { value, epoch } = await this.#nodes.send({ ...request, headers, fetch, signal, signer }, deadline);
+      const { value, epoch } = await this.#nodes.send({ ...request, path, headers, fetch, signal, signer }, deadline);
       if (!(value instanceof RefusedError)) return { ...(value as T), epoch };
+      value.followsAttempt ||= followsAttempt;
+      followsAttempt = value.followsAttempt;
       if (!token || !value.code.startsWith("token_") || tries === TOKEN_TRIES) throw value;
     }
   }

@@ -167,7 +167,7 @@ export abstract class Device<Bundle, Options extends ReadOptions> {
 
   /**
    * Fetches a bundle for each usable device of `user`. A bundle has no one-time key if the pool is
-   * empty, a rate limit applies, or the cluster has no quorum.
+   * empty or a rate limit applies, or with `allowStale` if the cluster has no quorum.
    */
   async fetchBundles(user: string, options?: Options & { devices?: readonly number[] }): Promise<Bundle[]> {
     const fetchOptions = await this.#fetchOptions(options, options?.accessKey && user);

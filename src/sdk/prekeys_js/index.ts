@@ -9,6 +9,7 @@ export {
   type CountOptions,
   type FetchOptions,
   type ReadOptions,
+  type StaleOptions,
   type WriteOptions,
 } from "./client.js";
 export type { Device, DeviceOptions } from "./device.js";

@@ -127,9 +127,13 @@ export class Publisher {
 
       // If an earlier attempt was applied, the device has been removed since, which `maintain` will
       // report. But a restore makes all earlier writes stale, and is no reason to stay away.
-      const isRemoved = isRefusal(error, "stale_write") && error.problem.time !== error.epoch;
-      if (!isRemoved || !(isResumed || error.followsAttempt)) throw error;
-      state.isRegistered = true;
+      const hasEnded = error.problem.last_write !== undefined;
+      const isRemoved = hasEnded || (isRefusal(error, "stale_write") && error.problem.time !== error.epoch);
+      if (isRemoved && (isResumed || error.followsAttempt)) return void (state.isRegistered = true);
+
+      // The app has logged in again, with new storage and the keys of a device that was removed.
+      if (!hasEnded || fields.replace_identity_key) throw error;
+      await this.#registerOnce({ ...fields, replace_identity_key: true });
     }
   }
 
@@ -171,7 +175,8 @@ export class Publisher {
         // If the cluster is full, still try the due rotation, without any one-time keys.
         if (isOutOfSpace(error) && state.due) await this.#upload(() => 0);
         // The device may have been removed or replaced since it was counted.
-        if (isRefusal(error, "unknown_user", "unknown_device", "invalid_signature", "invalid_key")) await this.count();
+        const isUnknown = isRefusal(error, "unknown_user", "unknown_device");
+        if (isUnknown || isRefusal(error, "invalid_signature", "invalid_key", "invalid_body")) await this.count();
         throw error;
       });
     }
@@ -319,7 +324,9 @@ export class Publisher {
 
     // `maintain` refills at the low watermark, so rationing begins only while the device is offline.
     const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, rationed: true, one_time_prekeys: [] }));
-    const body = { ...registration, pools };
+    // The registration id and the signatures of the keys name the installation. With the identity
+    // key, a cluster of version 1 would register a removed device again.
+    const body = { registration_id: library.identity.registration_id, ...registration, pools };
 
     // Make the keys. When the request is full, cutting `keys` short also ends the loop.
     for (const [index, key] of keys.entries()) {
@@ -341,6 +348,7 @@ export class Publisher {
     if (registration) Object.assign(state, { epoch, isRegistered: true, registeringSince: undefined });
 
     // The storage has lost a later write, or another clock is ahead. Start again after that write.
+    // Only cluster version 1 reports that here, and later ones refuse the upload.
     if (superseded.length > 0) {
       state.time = Math.max(...superseded.map((part) => part.time));
       Object.assign(state, { due: "replacement", failedUploads: 0 });

@@ -1,12 +1,22 @@
 // The bodies of docs/reference/openapi.json. Keys and signatures are base64url; requests may also
 // use base64.
 
-export type Problem = { status: number; code: string; detail: string; pointer?: string; time?: number };
+export type Problem = {
+  status: number;
+  code: string;
+  detail: string;
+  pointer?: string;
+  time?: number;
+  last_write?: number;
+};
 export type IdentityKey = { kind: string; key: string };
 export type PreKey = { id: number; key: string; signature?: string };
 export type NewPreKey = Omit<PreKey, "id"> & { id?: number };
 export type AccessKey = { time: number; hash: string };
-/** A part of a publish that was left out, and the time of the later write that has decided it. */
+/**
+ * A part of a publish that was left out, and the time of the later write that has decided it. Only
+ * a cluster with the cluster version 1 leaves parts out.
+ */
 export type Superseded = { pointer: string; time: number };
 export type Published = { added: number; skipped: number; superseded: Superseded[]; pools: Pool[] };
 
@@ -47,6 +57,8 @@ export interface Counts {
   signed_prekey_age_ms?: number;
   pools: Pool[];
   access_key?: AccessKey;
+  /** As in {@link Fetched}. */
+  as_of?: number | null;
 }
 
 export interface Bundle {
@@ -60,8 +72,8 @@ export interface Bundle {
 }
 
 /**
- * `as_of` is set if no node had a quorum. Changes after that time, in Unix milliseconds, are
- * missing.
+ * `as_of` is set if the call has allowed a stale reply, and no node had a quorum. Changes after that
+ * time, in Unix milliseconds, are missing.
  */
 export type Fetched = { bundles: Bundle[]; as_of?: number | null };
 export type User = { devices: Device[]; as_of?: number | null };

@@ -163,6 +163,7 @@ impl Servers {
     pub(crate) async fn erase(&self, user: &str) {
         let request = hyper::Request::delete(path::user(&user.parse().unwrap()))
             .header(HOST, ENDPOINTS[0])
+            .header(header::IDEMPOTENCY_KEY, rand::random::<u128>().to_string())
             .header(AUTHORIZATION, format!("Bearer {}", self.issuer.token("root", "oncekey:erase")))
             .body(Vec::new().into());
         let public = self.honest.lock().public;

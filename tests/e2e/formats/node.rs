@@ -150,7 +150,8 @@ pub(super) async fn until_published(cluster: &Cluster, name: &str, seq: u64) -> 
 async fn erase(cluster: &Cluster, dir: &Path, name: &str) -> Result<()> {
     let device = device_to_erase(dir, name)?;
     import(cluster, &device).await?.expect_success()?;
-    let url = format!("{}{}", admins(cluster), path::user(&device.user));
+    let now = UNIX_EPOCH.elapsed()?.as_millis();
+    let url = format!("{}{}?erasure_time={now}", admins(cluster), path::user(&device.user));
     Http::with_timeout(LIMIT).request(Method::DELETE, &url).await?.expect_success()
 }
 

@@ -100,7 +100,8 @@ async fn fetch(
 ) -> Result<()> {
     let url = format!("{}{}", cluster.endpoint(node), path::user_bundles(&bob.user));
     let trace = flags.map(|flags| format!("00-{TRACE}-{PARENT}-{flags}"));
-    let mut headers = vec![("idempotency-key", key)];
+    let key = format!("{key:-<22}");
+    let mut headers = vec![("idempotency-key", &*key)];
     headers.extend(trace.as_deref().map(|trace| ("traceparent", trace)));
     Http::default().json(Method::POST, &url, &headers, &json!({})).await?.expect_success()
 }

@@ -103,7 +103,7 @@ impl Backend {
     }
 
     async fn gets_prekey(&self, user: &str) -> Result<bool> {
-        let headers = [("Idempotency-Key", &*now_ms()?.to_string())];
+        let headers = [("Idempotency-Key", &*format!("{:032x}", rand::random::<u128>()))];
         let url = self.url(user, "/bundles");
         let reply: Value =
             self.http.json(Method::POST, &url, &headers, &json!({})).await?.parse()?;
@@ -116,7 +116,8 @@ impl Backend {
     }
 
     pub(super) async fn erase(&self, user: &str) -> Result<()> {
-        self.http.request(Method::DELETE, &self.url(user, "")).await?.expect_success()
+        let url = self.url(user, &format!("?erasure_time={}", now_ms()?));
+        self.http.request(Method::DELETE, &url).await?.expect_success()
     }
 
     /// The metrics of the first node.

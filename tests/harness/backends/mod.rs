@@ -5,8 +5,12 @@
 //! retries an earlier write, which must change nothing. Attempts that timed out may arrive at any
 //! time, and must change nothing either.
 //!
+//! A backend's clocks are up to two seconds off, and some show only whole seconds. It repeats a write
+//! that is refused as stale with the time from the error, which must then pass.
+//!
 //! Now and then a write waits in a retry queue for some steps, so its first attempt arrives after
-//! later writes. An app also sends its very first keys again, even after thousands of others.
+//! later writes. An app also sends its very first keys again, even after thousands of others,
+//! and refills after its removal.
 
 mod app;
 mod model;
@@ -18,7 +22,7 @@ use futures_util::future::try_join_all;
 use oncekey_api::{
     Code,
     bundle::{Fetch, Fetched},
-    keys::PublishKeys,
+    keys::{PublishKeys, Published},
     path,
 };
 use oncekey_client::internal::{Call, Credentials, Method};
@@ -36,7 +40,7 @@ use crate::{
     workload::{RetryWindow, final_refusal},
 };
 pub use app::{App, Protocol};
-use model::{Checker, Reply, Request};
+use model::{Checker, Refusal, Reply, Request};
 
 const DEVICE: DeviceId = DeviceId(1);
 /// Longest pause between two steps, and before a call without an outcome is sent again.
@@ -51,10 +55,17 @@ const FLOOD_PUBLISHES: usize = 4;
 const FLOOD_FACTOR: usize = 8;
 /// One in so many steps begins with a flood, if the app has only small keys.
 const FLOOD_EVERY: u32 = 25;
+/// How far the clocks of a backend's instances are ahead.
+const SKEWS_MS: [i64; 4] = [0, 0, -2000, 2000];
 /// What a request can get if its device is gone, or is no longer the installation that made it. The
 /// model says whether it must be refused.
-const REFUSALS: [Code; 4] =
-    [Code::UnknownDevice, Code::StaleWrite, Code::InvalidSignature, Code::InvalidKey];
+const REFUSALS: [Code; 5] = [
+    Code::UnknownDevice,
+    Code::StaleWrite,
+    Code::IdentityKeyChanged,
+    Code::InvalidSignature,
+    Code::InvalidKey,
+];
 
 pub struct Backends {
     pub connect: Arc<Connect>,
@@ -79,8 +90,7 @@ impl Backends {
                 checker: Checker::new(),
                 writes: VecDeque::new(),
                 queued: None,
-                was_removed_late: false,
-                last_time: TimestampMs(0),
+                registers_from: TimestampMs(0),
                 rng: StdRng::from_rng(&mut rng),
                 network_rng: Mutex::new(StdRng::from_rng(&mut rng)),
             };
@@ -99,9 +109,9 @@ struct Backend<'a> {
     writes: VecDeque<Request>,
     /// A write that has its time, and has not been sent yet.
     queued: Option<Request>,
-    /// Whether a removal from the queue has dropped the keys of later publishes.
-    was_removed_late: bool,
-    last_time: TimestampMs,
+    /// The earliest time of the next registration. It is after each publish that was refused or
+    /// waits in the queue, or an attempt that had timed out could take effect unseen.
+    registers_from: TimestampMs,
     rng: StdRng,
     /// Concurrent requests draw their nodes and pauses from it.
     network_rng: Mutex<StdRng>,
@@ -129,7 +139,7 @@ impl Backend<'_> {
             requests.retain(|request| !matches!(request, Request::Fetch));
         }
         requests.push(Request::Count);
-        self.send_and_check(requests).await?;
+        self.send_new(requests).await?;
         self.use_queue().await.context("with a late first attempt")?;
         pause(&mut self.rng).await;
 
@@ -146,24 +156,27 @@ impl Backend<'_> {
         for _ in 0..FLOOD_PUBLISHES {
             let keys = self.app.registration(FLOOD_FACTOR * self.setup.keys_max);
             let request = self.publish(replacing(keys));
-            self.send_and_check(vec![request]).await?;
+            self.send_new(vec![request]).await?;
         }
 
         let keys = self.app.first_keys();
         let request = self.publish(replacing(keys));
-        self.send_and_check(vec![request]).await.map(drop)
+        self.send_new(vec![request]).await
     }
 
-    /// Chooses requests that succeed in any order.
     fn choose_requests(&mut self) -> Vec<Request> {
         match self.rng.random_range(0..20) {
             0..3 => vec![Request::Remove(self.next_time())],
             3 => {
                 self.app.reinstall();
-                let keys = PublishKeys { replace_identity_key: true, ..self.app.registration(3) };
-                vec![self.publish(keys)]
+                vec![self.registration(3)]
             }
-            _ if !self.checker.has_device() => self.registrations(),
+            _ if !self.checker.has_device() && self.rng.random_ratio(1, 3) => {
+                let refill = self.app.registration(1);
+                vec![self.publish(refill)]
+            }
+            // Two publishes cross, each of which can register the device.
+            _ if !self.checker.has_device() => vec![self.registration(1), self.registration(2)],
             4 => {
                 let keys = self.app.registration(self.setup.keys_max);
                 vec![self.publish(replacing(keys)), Request::Fetch]
@@ -181,17 +194,10 @@ impl Backend<'_> {
         }
     }
 
-    /// Two publishes that cross, each of which can register the device.
-    ///
-    /// After a late removal they replace the pools. The publishes that the removal has undone have
-    /// later times than it, so an attempt that had timed out could otherwise add their keys unseen.
-    fn registrations(&mut self) -> Vec<Request> {
-        let must_replace = std::mem::take(&mut self.was_removed_late);
-        let registration = |count| {
-            let keys = self.app.registration(count);
-            self.publish(if must_replace { replacing(keys) } else { keys })
-        };
-        [1, 2].map(registration).into()
+    fn registration(&mut self, count: usize) -> Request {
+        let time = self.next_time().max(self.registers_from);
+        let keys = PublishKeys { time, replace_identity_key: true, ..self.app.registration(count) };
+        Request::Publish { keys: keys.into(), author: self.app.identity_key() }
     }
 
     /// Queues a write, or perhaps sends the one that is queued.
@@ -202,12 +208,24 @@ impl Backend<'_> {
         if self.queued.is_none() && self.checker.has_device() {
             let is_removal = self.rng.random_ratio(1, 4);
             let write = if is_removal { Request::Remove(self.next_time()) } else { self.refill() };
+            self.register_after(&write);
             self.queued = Some(write);
         } else if let Some(write) = self.queued.take_if(|_| self.rng.random()) {
-            self.was_removed_late |= matches!(write, Request::Remove(_));
-            self.send_and_check(vec![write]).await?;
+            // An app that is still installed repeats its upload after a refusal.
+            match &write {
+                Request::Publish { author, .. } if *author == self.app.identity_key() => {
+                    self.send_new(vec![write]).await?;
+                }
+                _ => drop(self.send_and_check(vec![write]).await?),
+            }
         }
         Ok(())
+    }
+
+    fn register_after(&mut self, write: &Request) {
+        if let Request::Publish { keys, .. } = write {
+            self.registers_from = self.registers_from.max(keys.time.next());
+        }
     }
 
     fn refill(&mut self) -> Request {
@@ -221,8 +239,25 @@ impl Backend<'_> {
     }
 
     fn next_time(&mut self) -> TimestampMs {
-        self.last_time = self.last_time.next().max((self.setup.clock)());
-        self.last_time
+        let skew_ms = SKEWS_MS[self.rng.random_range(0..SKEWS_MS.len())];
+        let shown = (self.setup.clock)().0.saturating_add_signed(skew_ms);
+        TimestampMs(if self.rng.random() { shown } else { shown - shown % 1000 })
+    }
+
+    /// Sends concurrent `requests`, and then repeats the writes that were refused as stale.
+    async fn send_new(&mut self, requests: Vec<Request>) -> Result<()> {
+        let replies = self.send_and_check(requests.clone()).await?;
+        let is_alone = requests.iter().filter(|request| request.is_write()).count() == 1;
+
+        for (request, mut reply) in requests.into_iter().zip(replies) {
+            // Only another write can make the time in an error too early.
+            for _ in 0..if is_alone { 1 } else { 2 } {
+                let Some(time) = reply.time_to_repeat() else { break };
+                reply = self.send_and_check(vec![request.at(time)]).await?.remove(0);
+            }
+            ensure!(reply.time_to_repeat().is_none(), "the time in an error is refused: {reply:?}");
+        }
+        Ok(())
     }
 
     async fn send_and_check(&mut self, requests: Vec<Request>) -> Result<Vec<Reply>> {
@@ -230,8 +265,11 @@ impl Backend<'_> {
         let replies = try_join_all(Vec::from_iter(sending)).await?;
         self.checker.check(&requests, &replies)?;
 
-        for request in requests {
-            if matches!(request, Request::Publish { .. } | Request::Remove(_)) {
+        for (request, reply) in requests.into_iter().zip(&replies) {
+            if matches!(reply, Reply::Refused(_)) {
+                self.register_after(&request);
+            }
+            if request.is_write() {
                 self.writes.push_front(request);
             }
         }
@@ -243,23 +281,29 @@ impl Backend<'_> {
     async fn send(&self, request: &Request) -> Result<Reply> {
         let mut rng = StdRng::from_rng(&mut *self.network_rng.lock());
         let mut call = self.call(request)?;
-        call.idempotency_key = Some(rng.random::<u64>().to_string().parse()?);
+        call.idempotency_key = Some(format!("{:032x}", rng.random::<u128>()).parse()?);
+        call.allows_stale = !request.is_write() && rng.random();
         // An open node limits each name that a caller gives, while a backend's key has no limit.
         let caller = CallerId::new(format!("backend-{}", rng.random::<u64>()))?;
 
+        let mut follows_unknown = false;
         loop {
             let nodes = (self.setup.connect)(&caller, Bearer::Backend, &mut rng)?.unrecorded();
             match timeout(CALL_TIMEOUT, nodes.call::<Value>(&call)).await {
                 Ok(Ok(answer)) if answer.reply["as_of"].is_null() => {
                     return self.parse(request, answer.reply);
                 }
+                Ok(Ok(_)) => ensure!(call.allows_stale, "{} got a stale reply", call.path),
                 Ok(Err(error)) => {
+                    follows_unknown |= error.attempts().may_be_applied();
                     if let Some(problem) = final_refusal(&error) {
                         ensure!(REFUSALS.contains(&problem.code), "{}: {problem}", call.path);
-                        return Ok(Reply::Refused);
+                        let time = problem.extensions.time;
+                        let follows_unknown = follows_unknown && request.is_write();
+                        return Ok(Reply::Refused(Refusal { time, follows_unknown }));
                     }
                 }
-                _ => {}
+                Err(_) => follows_unknown = true,
             }
             pause(&mut rng).await;
         }
@@ -283,7 +327,11 @@ impl Backend<'_> {
 
     fn parse(&self, request: &Request, body: Value) -> Result<Reply> {
         Ok(match request {
-            Request::Publish { .. } => Reply::published(&from_value(body)?),
+            Request::Publish { .. } => {
+                let Published { superseded, .. } = from_value(body)?;
+                ensure!(superseded.is_empty(), "a publish was applied in part: {superseded:?}");
+                Reply::Published
+            }
             Request::Count => Reply::counted(from_value(body)?),
             Request::Remove(_) => Reply::Removed,
             Request::Fetch => {

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PublishKeys, Published};
+use oncekey_api::keys::{KeyCounts, PoolCount, PoolKeys, PublishKeys};
 use oncekey_types::{
     PreKeyKind, TimestampMs,
     key::{IdentityKey, IdentityKind},
+    limits,
 };
 
 #[derive(Clone)]
@@ -23,12 +24,27 @@ pub(super) enum Request {
     Remove(TimestampMs),
 }
 
+impl Request {
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self, Self::Publish { .. } | Self::Remove(_))
+    }
+
+    /// The same request with another `time`.
+    pub(super) fn at(&self, time: TimestampMs) -> Self {
+        let mut request = self.clone();
+        match &mut request {
+            Self::Publish { keys, .. } => keys.time = time,
+            Self::Remove(own) => *own = time,
+            Self::Count | Self::Fetch => {}
+        }
+        request
+    }
+}
+
 #[derive(PartialEq, Debug)]
 pub(super) enum Reply {
     /// The reply may be that to a retry, so its counts say nothing about the first attempt.
-    Published {
-        has_superseded_part: bool,
-    },
+    Published,
     Counted {
         identity: Option<IdentityKey>,
         signed_prekey: Option<u32>,
@@ -37,7 +53,15 @@ pub(super) enum Reply {
     /// The one-time prekeys, in the order of their kinds.
     Fetched(Vec<u32>),
     Removed,
-    Refused,
+    Refused(Refusal),
+}
+
+#[derive(PartialEq, Debug, Default)]
+pub(super) struct Refusal {
+    /// The time that a write should have had, if it is stale.
+    pub(super) time: Option<TimestampMs>,
+    /// Whether an earlier attempt may have been applied.
+    pub(super) follows_unknown: bool,
 }
 
 type Levels = BTreeMap<PreKeyKind, Level>;
@@ -49,8 +73,18 @@ pub(super) struct Level {
 }
 
 impl Reply {
-    pub(super) fn published(reply: &Published) -> Self {
-        Self::Published { has_superseded_part: !reply.superseded.is_empty() }
+    pub(super) fn time_to_repeat(&self) -> Option<TimestampMs> {
+        let Self::Refused(refusal) = self else { return None };
+        refusal.time
+    }
+
+    fn refused() -> Self {
+        Self::Refused(Refusal::default())
+    }
+
+    /// The model does not say why a request is refused.
+    fn is_like(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Refused(_), Self::Refused(_)))
     }
 
     pub(super) fn counted(reply: KeyCounts) -> Self {
@@ -109,13 +143,14 @@ struct OpenRequest<'a> {
     request: &'a Request,
     reply: &'a Reply,
     /// Whether an attempt whose reply was lost can still take effect. That shows only if a later
-    /// publish comes between it and the retry, which then reports a superseded part.
+    /// write comes between it and the retry, which is then refused.
     may_have_lost_attempt: bool,
 }
 
 impl<'a> OpenRequest<'a> {
     fn new((request, reply): (&'a Request, &'a Reply)) -> Self {
-        let may_have_lost_attempt = *reply == Reply::Published { has_superseded_part: true };
+        let may_have_lost_attempt = request.is_write()
+            && matches!(reply, Reply::Refused(refusal) if refusal.follows_unknown);
         Self { request, reply, may_have_lost_attempt }
     }
 }
@@ -127,6 +162,8 @@ struct State {
     used: BTreeSet<u32>,
     /// Writes from before this time are those of a removed device. It is zero without one.
     ended: TimestampMs,
+    /// The identity keys of the installations that have ended.
+    former: Vec<IdentityKey>,
 }
 
 #[derive(Clone, PartialEq, Default)]
@@ -135,16 +172,20 @@ struct Device {
     identity: Option<IdentityKey>,
     signed_prekey: Reusable,
     pools: BTreeMap<PreKeyKind, Pool>,
-    /// The time of the publish that registered it, or zero if it is the first installation.
-    reinstalled: TimestampMs,
-    /// The time of the latest publish that could have registered it.
+    /// The time of its registration, or just after the last write of the installation before it.
+    began: TimestampMs,
+    has_predecessor: bool,
+    /// The time of the latest publish that has registered it, or would have after a removal.
     registered: TimestampMs,
+    latest: TimestampMs,
 }
 
 #[derive(Clone, PartialEq, Default)]
 struct Pool {
-    /// Each key has the time of its latest publish. A late replacement may change their order.
+    /// Each key has the time of its latest publish. A replacement may change their order.
     waiting: BTreeMap<u32, TimestampMs>,
+    /// The keys that were handed out and still have their times, in that order.
+    taken: Vec<(u32, TimestampMs)>,
     last_resort: Reusable,
     replaced: TimestampMs,
 }
@@ -167,7 +208,7 @@ impl State {
             let OpenRequest { request, reply, may_have_lost_attempt } = rest.remove(first);
             let mut next = self.clone();
             let fetched = if let Reply::Fetched(ids) = reply { &ids[..] } else { &[] };
-            if next.apply(request, fetched) == *reply {
+            if next.apply(request, fetched).is_like(reply) {
                 next.linearize(&rest, found);
             } else if may_have_lost_attempt {
                 rest.push(OpenRequest { request, reply, may_have_lost_attempt: false });
@@ -182,7 +223,7 @@ impl State {
         match request {
             Request::Publish { keys, author } => self.publish(keys, author),
             Request::Remove(time) => self.remove(*time),
-            _ if device.identity.is_none() => Reply::Refused,
+            _ if device.identity.is_none() => Reply::refused(),
             Request::Count => Reply::Counted {
                 identity: device.identity.clone(),
                 signed_prekey: device.signed_prekey.id,
@@ -199,16 +240,27 @@ impl State {
 
     fn remove(&mut self, time: TimestampMs) -> Reply {
         if time < self.device.registered {
-            return Reply::Refused;
+            return Reply::refused();
         }
 
-        self.ended = self.ended.max(time.next());
-        self.device = Device::default();
+        self.ended = self.ended.max(time.next()).max(self.device.after_writes());
+        self.former.extend(std::mem::take(&mut self.device).identity);
         Reply::Removed
     }
 
+    /// A publish changes a copy of the state, which a refusal discards.
     fn publish(&mut self, keys: &PublishKeys, author: &IdentityKey) -> Reply {
-        let Self { device, used, ended } = self;
+        let mut next = self.clone();
+        if !(next.install(keys, author) && next.device.take_prekeys(keys, &self.used)) {
+            return Reply::refused();
+        }
+        *self = next;
+        Reply::Published
+    }
+
+    /// Makes `author` the installation, if it is not. Returns `false` if the publish is refused.
+    fn install(&mut self, keys: &PublishKeys, author: &IdentityKey) -> bool {
+        let Self { device, ended, former, .. } = self;
         let time = keys.time;
         let needs_no_signed_prekey = keys.pools.iter().any(|pool| {
             let has_keys = pool.last_resort.is_some() || !pool.one_time_prekeys.is_empty();
@@ -217,39 +269,56 @@ impl State {
         let can_register =
             keys.identity_key.is_some() && (keys.signed_prekey.is_some() || needs_no_signed_prekey);
 
-        // Refuse the writes of former installations.
         let is_installed = device.identity.as_ref() == Some(author);
+        let is_unambiguous = keys.identity_key.is_some() && !former.contains(author);
+        let reinstalled = if device.has_predecessor { device.began } else { TimestampMs(0) };
         let is_accepted = if is_installed {
-            keys.identity_key.is_some() || time >= device.reinstalled
+            is_unambiguous || time >= reinstalled
         } else {
-            can_register && time > device.registered
+            let is_allowed =
+                keys.replace_identity_key || is_unambiguous && device.identity.is_none();
+            can_register && is_allowed && time > device.registered.max(reinstalled)
         };
         if time < *ended || !is_accepted {
-            return Reply::Refused;
+            return false;
         }
 
         if !is_installed {
             let has_predecessor = device.identity.is_some() || *ended > TimestampMs(0);
-            let reinstalled = if has_predecessor { time } else { TimestampMs(0) };
-            *device = Device { identity: Some(author.clone()), reinstalled, ..Device::default() };
+            let began = time.max(device.after_writes());
+            former.extend(device.identity.take());
+            *device = Device {
+                identity: Some(author.clone()),
+                began,
+                has_predecessor,
+                ..Device::default()
+            };
         }
-        if can_register {
+        if can_register && (!is_installed || keys.replace_identity_key) {
             device.registered = device.registered.max(time);
         }
-
-        let signed_prekey = keys.signed_prekey.as_ref().map(|prekey| prekey.id.0);
-        let mut has_superseded_part = !device.signed_prekey.rotate(signed_prekey, time);
-        for upload in &keys.pools {
-            let pool = device.pools.entry(upload.kind).or_default();
-            let last_resort = upload.last_resort.as_ref().and_then(|prekey| prekey.id);
-            has_superseded_part |= !pool.last_resort.rotate(last_resort, time);
-            has_superseded_part |= !pool.upload(upload, time, used);
-        }
-        Reply::Published { has_superseded_part }
+        device.latest = device.latest.max(time);
+        true
     }
 }
 
 impl Device {
+    fn after_writes(&self) -> TimestampMs {
+        self.latest.max(self.began).next()
+    }
+
+    /// Returns `false` if a later publish has decided a part of `keys`.
+    fn take_prekeys(&mut self, keys: &PublishKeys, used: &BTreeSet<u32>) -> bool {
+        let signed_prekey = keys.signed_prekey.as_ref().map(|prekey| prekey.id.0);
+        self.signed_prekey.rotate(signed_prekey, keys.time)
+            && keys.pools.iter().all(|upload| {
+                let pool = self.pools.entry(upload.kind).or_default();
+                let last_resort = upload.last_resort.as_ref().and_then(|prekey| prekey.id);
+                pool.last_resort.rotate(last_resort, keys.time)
+                    && pool.upload(upload, keys.time, self.began, used)
+            })
+    }
+
     fn levels(&self) -> Levels {
         let level =
             |pool: &Pool| Level { count: pool.waiting.len(), last_resort: pool.last_resort.id };
@@ -258,40 +327,68 @@ impl Device {
 }
 
 impl Pool {
-    /// Returns `false` if a later publish has replaced the pool.
-    fn upload(&mut self, upload: &PoolKeys, time: TimestampMs, used: &BTreeSet<u32>) -> bool {
+    /// Returns `false` if a later publish has replaced the pool, or has brought a key that this one
+    /// would replace. The installation `began` at the given time.
+    fn upload(
+        &mut self,
+        upload: &PoolKeys,
+        time: TimestampMs,
+        began: TimestampMs,
+        used: &BTreeSet<u32>,
+    ) -> bool {
         let ids: Vec<_> = upload.one_time_prekeys.iter().filter_map(|prekey| prekey.id).collect();
         if time < self.replaced {
             return !upload.replace && ids.is_empty();
         }
 
+        let before = self.waiting.clone();
         if upload.replace {
-            self.replaced = time;
+            let mut known = self.waiting.clone().into_iter().chain(self.taken.iter().copied());
+            if known.any(|(id, added)| added >= time && !ids.contains(&id)) {
+                return false;
+            }
             self.waiting.retain(|_, added| *added >= time);
+            self.replaced = if time > began { time } else { self.replaced };
         }
         for id in ids.into_iter().filter(|id| !used.contains(id)) {
             let added = self.waiting.entry(id).or_default();
-            *added = time.max(*added);
+            *added = time.max(began).max(*added);
+        }
+
+        if self.waiting != before {
+            self.forget_taken(time);
         }
         true
+    }
+
+    /// A publish at this `time` forgets the handed-out keys of much earlier ones.
+    fn forget_taken(&mut self, time: TimestampMs) {
+        let is_old = |added| time.since(added) > 2 * limits::WRITE_TIME_AHEAD_MAX;
+        while let Some(&(_, added)) = self.taken.first()
+            && (is_old(added) || self.taken.len() > limits::UPLOAD_MAX)
+        {
+            self.taken.remove(0);
+            self.replaced = self.replaced.max(added.next().min(time));
+        }
     }
 
     fn take(&mut self, preferred: &[u32]) -> Option<u32> {
         let found = preferred.iter().find(|id| self.waiting.contains_key(id));
         let id = *found.or(self.waiting.keys().next())?;
-        self.waiting.remove(&id);
+        self.taken.extend(self.waiting.remove_entry(&id));
         Some(id)
     }
 }
 
 impl Reusable {
-    /// The latest publish decides. Returns `false` if that has left out the `sent` key.
+    /// Returns `false` if a publish that is no earlier has another key than the `sent` one.
     fn rotate(&mut self, sent: Option<u32>, time: TimestampMs) -> bool {
         let Some(sent) = sent else { return true };
-        if time >= self.time {
-            *self = Self { id: Some(sent), time };
+        if time <= self.time && self.id != Some(sent) {
+            return false;
         }
-        self.id == Some(sent)
+        *self = Self { id: Some(sent), time: time.max(self.time) };
+        true
     }
 }
 
@@ -325,7 +422,7 @@ mod tests {
         assert!(check(&mut server, &[registration(&mut app, 3)]));
 
         let before = server.device.clone();
-        assert!(check(&mut server, &[write(&mut app), Count]));
+        assert!(check(&mut server, &[write(&mut app).at(TimestampMs(2)), Count]));
         fault(&mut server.device, before);
         check(&mut server, &[Count, Fetch])
     }
@@ -345,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_is_superseded_only_by_a_later_publish() {
+    fn a_retry_is_refused_only_after_a_later_publish() {
         let mut app = App::new(Protocol::X3dh, TimestampMs(1), 1);
         let [early, late] = [1, 2].map(|time| {
             let keys = PublishKeys { time: TimestampMs(time), ..app.registration(1) };
@@ -356,10 +453,12 @@ mod tests {
         let mut server = State::default();
         let [_, counted, late_reply, retry_reply] =
             [&early, &Count, &late, &early].map(|request| server.apply(request, &[]));
-        let replies = [retry_reply, counted, late_reply];
-        assert_eq!(replies[0], Reply::Published { has_superseded_part: true });
-
+        let mut replies = [retry_reply, counted, late_reply];
         let requests = [early, Count, late];
+        assert_eq!(replies[0], Reply::refused());
+        Checker::new().check(&requests, &replies).unwrap_err();
+
+        replies[0] = Reply::Refused(Refusal { time: None, follows_unknown: true });
         Checker::new().check(&requests, &replies).unwrap();
         Checker::new().check(&requests[..2], &replies[..2]).unwrap_err();
     }

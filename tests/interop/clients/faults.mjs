@@ -60,7 +60,7 @@ let requests;
 function clientOf(nodes, options = { token: () => "token" }) {
   requests = [];
   globalThis.fetch = async (url, request) => {
-    requests.push({ node: url.port - 1, ...request });
+    requests.push({ node: url.port - 1, url, ...request });
     return nodes[url.port - 1](request);
   };
   return new Client({ nodes: nodes.map((_, index) => `http://node:${index + 1}`), ...options });
@@ -157,6 +157,32 @@ await step("a refusal or a full disk ends one call at once, and delays no other"
     await within(0, client.fetchBundles("bob"));
     assert.deepEqual(asked(), [0, 0]);
   }
+});
+
+await step("only a first attempt is repeated with the time from its refusal", async () => {
+  const tooEarly = () => Response.json({ status: 409, code: "stale_write", time: 5e12 }, { status: 409 });
+  const times = () => requests.map(({ url, body }) => +(url.searchParams.get("time") ?? JSON.parse(body).time));
+  const removed = () => new Response(null, { status: 204 });
+  for (const [write, done] of [
+    [(client, options) => client.publish("bob", 1, {}, options), healthy],
+    [(client, options) => client.remove("bob", 1, options), removed],
+  ]) {
+    await write(clientOf([inTurn(tooEarly, done)]));
+    assert.deepEqual(times(), [now + asleepMs, 5e12]);
+
+    const STALE = { code: "stale_write" };
+    await assert.rejects(write(clientOf([inTurn(fails(503, "timeout"), tooEarly, done)])), STALE);
+    await assert.rejects(write(clientOf([inTurn(tooEarly, done)]), { time: 7 }), STALE);
+    assert.deepEqual(times(), [7]);
+  }
+});
+
+await step("a stale reply is asked for only with allowStale", async () => {
+  const client = clientOf([healthy]);
+  await client.fetchBundles("bob");
+  await client.fetchBundles("bob", { allowStale: true });
+  const queries = requests.map(({ url }) => url.search);
+  assert.deepEqual(queries, ["", "?allow=stale"]);
 });
 
 await step("a token source that is down is an outage, not a refusal", async () => {

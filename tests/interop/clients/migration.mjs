@@ -36,6 +36,7 @@ assert(page("store").includes(readFileSync("example/oncekey.go", "utf8")), "stor
 // The network between the backend and Oncekey.
 
 let trap;
+let aheadMs = 0; // The proxy adds this to the times of the publishes for the user "ahead".
 let staleFetchOf; // The next fetch of this user takes prekeys, but is answered as if the quorum was lost meanwhile.
 
 // Holds the next publish for `app` whose body `matches`. Resolves to a function that delivers it
@@ -65,7 +66,10 @@ async function deliver(request, body) {
 
 async function startProxy(node) {
   async function relay(request, response) {
-    const body = await buffer(request);
+    let body = await buffer(request);
+    if (request.method === "POST" && request.url === "/v1/users/ahead/devices/1/keys") {
+      body = body.toString().replace(/(?<="time":)\d+/, (time) => +time + aheadMs);
+    }
     if (request.method === "POST" && request.url === trap?.path && trap.matches(JSON.parse(body))) {
       trap.resolve(async (status = 200) => {
         assert.equal(await deliver(request, body), status);
@@ -75,7 +79,7 @@ async function startProxy(node) {
       return;
     }
     const reply = await forward(node, request, body);
-    if (request.url === `/v1/users/${staleFetchOf}/bundles`) {
+    if (request.url === `/v1/users/${staleFetchOf}/bundles?allow=stale`) {
       reply.body = JSON.stringify({ ...JSON.parse(reply.body), bundles: [], as_of: 0 });
       staleFetchOf = undefined;
     }
@@ -283,9 +287,9 @@ async function moveAllWithKills() {
   await killAtPublish(frank, hasPrekeys).then((deliverNow) => deliverNow());
   await writeWithPrekeys("frank");
 
-  // Bob's late registration asks to empty his pools, and must spare the keys that came after it.
+  // Bob's late registration asks to empty his pools, which would drop the keys that came after it.
   await lateTablet(409);
-  await lateRegistration();
+  await lateRegistration(409);
   await latePrekeys();
   await writeWithPrekeys("erin");
   await write(alice.aci.user);
@@ -501,14 +505,33 @@ await step("a registration arrives after the next one, and another after a remov
   await writeWithPrekeys("heidi");
 });
 
+await step("the clock of another instance is half a minute ahead", async () => {
+  aheadMs = 30_000;
+  const app = await signUp("ahead");
+  await rotate(app);
+  aheadMs = 0;
+
+  await rotate(app);
+  assert(await app.checkKeys());
+  await writeWithPrekeys("ahead");
+});
+
 await until("somebody to sign up without PostgreSQL", () => crowd.length > crowdAtStop);
 isTalking = false;
 await talking;
 
 await step("Oncekey has no quorum", async () => {
+  const tablet = await link(carol, 5);
   await ask("kill all nodes but one");
-  await Promise.all([writeWithoutPrekeys("android"), assert.rejects(bob.sync(), { status: 503 })]);
+  const fails = (request) => assert.rejects(request, { status: 503 });
+  await Promise.all([writeWithoutPrekeys("android"), fails(bob.sync()), fails(carol.unlink(tablet.device))]);
+
+  // The node still has the tablet, whose login has ended.
+  const { devices } = await bob.request("GET", `/v2/keys/${carol.aci.user}/*`);
+  const ids = devices.map(({ deviceId }) => deviceId);
+  assert.deepEqual(ids, [1]);
   await ask("start all nodes");
+  await unlink(carol, tablet);
 });
 
 await step("Oncekey is restored from a backup", async () => {

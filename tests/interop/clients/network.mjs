@@ -147,13 +147,13 @@ await step("a node that hangs is passed over", async () => {
   await ask("resume", follower);
 });
 
-await step("without a quorum, a fetch gets the last resort and a write stays unknown", async () => {
+await step("without a quorum, a fetch that allows it gets the last resort and a write stays unknown", async () => {
   const gina = await open("gina", { poolSize: 30 });
   await gina.device.register();
   const leader = await ask("leader of", "gina");
   for (const node of nodes().filter((node) => node !== leader)) await ask("kill", node);
   const rotation = connect(gina, () => gina.token, { timeoutMs: 1000 }).rotate();
   await assert.rejects(rotation, { name: "UnavailableError" });
-  const [{ preKey, kyberPreKey }] = await alice.device.fetchBundles("gina");
+  const [{ preKey, kyberPreKey }] = await alice.device.fetchBundles("gina", { allowStale: true });
   assert.deepEqual([preKey, kyberPreKey.lastResort], [null, true]);
 });

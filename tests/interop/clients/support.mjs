@@ -63,7 +63,7 @@ export async function call(token, method, path, body) {
   };
   const time = Date.now();
   if (method === "POST" && path.endsWith("/keys")) body = { time, ...body };
-  if (method === "DELETE" && path.includes("/devices/")) path += `?time=${time}`;
+  if (method === "DELETE") path += path.includes("/devices/") ? `?time=${time}` : `?erasure_time=${time}`;
 
   let reply;
   await until(`an answer to ${method} ${path}`, async () => {

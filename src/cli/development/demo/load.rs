@@ -235,7 +235,8 @@ impl Region<'_> {
         // `retry_elsewhere` retries includes all users.
         let user = USERS[number / RETRY_EVERY % USERS.len()].parse()?;
         let path = path::user_bundles(&user);
-        let mut call = Call::new(Method::Post, path, "{}".into(), Credentials::Token);
+        let mut call =
+            Call::new(Method::Post, path, "{}".into(), Credentials::Token).allowing_stale();
         call.idempotency_key = Some(format!("fetch-{number}").parse()?);
 
         wait::until(TIMEOUT, "the answer to a fetch", async || {

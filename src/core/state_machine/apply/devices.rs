@@ -1,12 +1,13 @@
 //! Registers and removes devices.
 //!
-//! A publish registers a device, and each of its installations gets a new installation id.
+//! A publish registers a device, and each of its installations gets a new installation id. An
+//! installation that was removed or replaced comes back only if a publish asks for that.
 //!
 //! A device is *listed* if it is on the user's signed device list, or the user has no list. An
 //! unlisted device never prevents a listed one from registering: the listed device can take over
 //! its device id, or evict it from a full account.
 
-use oncekey_types::{DeviceId, InstallationId, UnixSeconds, UserId};
+use oncekey_types::{DeviceId, InstallationId, TimestampMs, UnixSeconds, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
         Kind,
         account::{Account, AccountRecordKey, DeviceEntry},
         device::{Device, DeviceKey},
-        former::FormerDevicesKey,
+        former::{FormerDevices, FormerDevicesKey},
         missing,
     },
     state::StateRead,
@@ -70,12 +71,39 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::SignerMismatch.into());
         }
 
-        let former = self.records.read(&FormerDevicesKey(&command.user))?.unwrap_or_default();
-        let tag = digest::installation(command.device, &command.identity_key, &new.key);
-        match former.last_write(tag) {
-            Some(last_write) => Err(Refusal::DeviceWasRemoved { last_write }.into()),
-            None => Ok(()),
+        let tag = digest::installation(command.device, &command.identity_key, &new.key, None);
+        check_not_ended(self.former_devices(&command.user)?.last_write(tag))
+    }
+
+    /// Refuses to begin an installation that has ended, unless `command` asks for that. Its caller
+    /// may have taken a refill just before the removal, or by a clock that is ahead.
+    pub(super) fn check_may_return(&mut self, command: &PublishKeys) -> Result<(), CommandError> {
+        if command.may_return() || self.is_first_version() {
+            return Ok(());
         }
+        check_not_ended(self.former_devices(&command.user)?.last_write_of_author(command))
+    }
+
+    /// Refuses to give the `stored` installation, if it has no registration id, that of one that has
+    /// ended. The publish is then a refill of that one.
+    pub(super) fn check_first_registration_id(
+        &mut self,
+        command: &PublishKeys,
+        stored: &Device,
+    ) -> Result<(), CommandError> {
+        let PublishKeys { device, ref identity_key, registration_id, .. } = *command;
+        let is_first = stored.info.registration_id.is_none() && registration_id.is_some();
+        if !is_first || command.may_return() || self.is_first_version() {
+            return Ok(());
+        }
+
+        let key = &stored.authentication_key;
+        let tag = digest::installation(device, identity_key, key, registration_id);
+        check_not_ended(self.former_devices(&command.user)?.last_write(tag))
+    }
+
+    pub(super) fn former_devices(&mut self, user: &UserId) -> Result<FormerDevices, ApplyFault> {
+        Ok(self.records.read(&FormerDevicesKey(user))?.unwrap_or_default())
     }
 
     /// Finds room for the `new` device in the account, and returns its entry. `next_list` is the
@@ -141,7 +169,7 @@ impl<S: StateRead> Machine<'_, S> {
             self.discard(user, account, evicted, &record)?;
 
             // An eviction has no time, but the device's own publishes must not bring it back.
-            self.add_tombstone(user, evicted, record.times.latest.next())?;
+            self.add_tombstone(user, evicted, record.times.next())?;
         }
 
         account.next_installation = entry.installation.0.checked_add(1).map(InstallationId);
@@ -171,7 +199,12 @@ impl<S: StateRead> Machine<'_, S> {
         if by.signer.as_ref().is_some_and(|signer| signer.device == device) {
             record.times.latest = record.times.latest.max(time);
         }
-        self.add_tombstone(user, device, time.max(record.times.registered).next())?;
+        let after_writes = if self.is_first_version() {
+            record.times.registered.next()
+        } else {
+            record.times.next()
+        };
+        self.add_tombstone(user, device, time.next().max(after_writes))?;
         self.discard(user, &mut account, device, &record)?;
 
         // By removing the last device, an operator resets the account. That is the way out if its
@@ -218,8 +251,14 @@ impl<S: StateRead> Machine<'_, S> {
         record: &Device,
         entry: &DeviceEntry,
     ) -> Result<(), ApplyFault> {
-        let mut former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
-        former.remember(entry.device, record);
+        let tag = if self.is_first_version() {
+            let identity_key = &record.info.identity_key;
+            digest::installation(entry.device, identity_key, &record.authentication_key, None)
+        } else {
+            record.installation_tag(entry.device)
+        };
+        let mut former = self.former_devices(user)?;
+        former.remember(entry.device, record, tag);
         self.records.write(&FormerDevicesKey(user), &former);
 
         if account.is_resetting_account_key(entry) {
@@ -246,4 +285,9 @@ impl<S: StateRead> Machine<'_, S> {
         });
         Ok(unlisted.map(|(entry, _)| entry.device))
     }
+}
+
+/// Refuses the publish of an installation that has ended with this `last_write`.
+fn check_not_ended(last_write: Option<TimestampMs>) -> Result<(), CommandError> {
+    last_write.map_or(Ok(()), |last_write| Err(Refusal::DeviceWasRemoved { last_write }.into()))
 }

@@ -15,18 +15,24 @@
 //! returns that id, and a restore uses it to tell whether a backup has the erased owner or a later
 //! one.
 //!
+//! One erasure erases one owner. A copy that finds the next owner is refused, because its time is
+//! before that owner's registration, or because we remember its idempotency key.
+//!
 //! The transparency log is not told of an erasure, because we would have to keep the name in its
 //! queue. The log gets its next entry for the name when the next owner registers, as after a reset
 //! of the account key.
 
-use oncekey_types::{ByteString, InstallationId, UserHash, UserId, limits::POOL_MAX};
+use oncekey_types::{
+    ByteString, InstallationId, TimestampMs, UserHash, UserId,
+    limits::{POOL_MAX, WRITE_TIME_BEHIND_MAX},
+};
 
 use super::{CommandError, Machine, restore::first_installation, rights::check_authentication};
 use crate::{
     ApplyFault,
     command::{Erase, Token},
     digest::{self, ErasedTag, KeyTag},
-    outcome::{Outcome, Refusal},
+    outcome::{LaterEvent, Outcome, Refusal},
     record::{
         account::{Account, AccountRecordKey, Authentication, DeviceListKey},
         callers::CallerOverflowKey,
@@ -39,38 +45,95 @@ use crate::{
 };
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Erases a user. The erasure is recorded even if no such user exists, so that an import cannot
-    /// add the user afterwards.
-    pub(super) fn erase(&mut self, command: &Erase) -> Result<Outcome, CommandError> {
+    /// Erases the user who had the name at `time`, or who has it now. The erasure is recorded even
+    /// if no such user exists, so that an import cannot add the user afterwards.
+    pub(super) fn erase(
+        &mut self,
+        command: &Erase,
+        time: Option<TimestampMs>,
+    ) -> Result<Outcome, CommandError> {
         let user = &command.user;
         let erasure = digest::erasure(user, &command.idempotency_key);
-
-        // Only an operator may erase a user whose devices sign their requests. A retry skips that
-        // check, because the account may by now be the next owner's.
         let is_retry = self.erased(user)?.is_some_and(|erased| erased.erasures.contains(erasure));
-        if command.by != Token::Operator && !is_retry {
-            check_authentication(&self.account_or_new(user)?, Authentication::Tokens)?;
+
+        if let Some(account) = self.records.read(&AccountRecordKey(user))? {
+            // Only an operator may erase a user whose devices sign their requests. A retry skips
+            // that check, because the account is the next owner's.
+            if command.by != Token::Operator && !is_retry {
+                check_authentication(&account, Authentication::Tokens)?;
+            }
+
+            if !self.is_first_version() {
+                // The key may have been reused by mistake, so we must not report a success.
+                if is_retry {
+                    let next_installation = self.next_owners_installation(user)?;
+                    return Err(Refusal::ErasureOfEarlierOwner { next_installation }.into());
+                }
+                self.check_is_for_owner(user, &account, time)?;
+            }
         }
 
         // From here on the command is accepted.
-        self.erase_once(user, erasure)?;
-
-        // Answer with an installation id that is above all ids of the erased owner, and not above
-        // any id of the next owner. Normally that is `first`, the id with which a new account would
-        // start. But by the time of a retry, the next owner may have registered, and a restore may
-        // then have raised `first` above that owner's ids. So we take that owner's oldest id if it
-        // is lower.
-        let first = self.new_account(user)?.next_installation.unwrap_or(InstallationId(u32::MAX));
-        let owner = self.records.read(&AccountRecordKey(user))?;
-        let next_installation = owner.map_or(first, |owner| first.min(owner.oldest_installation()));
-        Ok(Outcome::Erased { next_installation })
+        self.erase_once(user, erasure, time.unwrap_or(self.wall))?;
+        Ok(Outcome::Erased { next_installation: self.next_owners_installation(user)? })
     }
 
-    /// Erases the current owner of the name, unless this `erasure` was applied before.
+    /// Refuses an erasure with an unknown idempotency key, if it may be meant for an earlier owner
+    /// of the name than the one with this `account`.
+    fn check_is_for_owner(
+        &mut self,
+        user: &UserId,
+        account: &Account,
+        time: Option<TimestampMs>,
+    ) -> Result<(), CommandError> {
+        let earliest = self.owned_since(user, account)?;
+        match time {
+            Some(time) if time < earliest => {
+                Err(Refusal::StaleWrite { time, earliest, event: LaterEvent::Owner }.into())
+            }
+            None if self.may_have_forgotten_erasure(user, earliest)? => {
+                Err(Refusal::ErasureNeedsTime.into())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Whether an erasure of the name from before `owned_since` may still be retried, although we
+    /// lack its idempotency key: it was pushed out by others, or is newer than the backup.
+    fn may_have_forgotten_erasure(
+        &mut self,
+        user: &UserId,
+        owned_since: TimestampMs,
+    ) -> Result<bool, ApplyFault> {
+        if self.erased(user)?.is_some_and(|erased| erased.erasures.is_full()) {
+            return Ok(true);
+        }
+
+        let restored = self.restored_at();
+        if self.meta.origin.epoch().is_first() || owned_since < restored {
+            return Ok(false);
+        }
+        Ok(self.wall.since(restored) <= WRITE_TIME_BEHIND_MAX || self.is_erased_again(user)?)
+    }
+
+    /// Returns an installation id that is above all ids of the name's erased owners, and not above
+    /// any id of the next owner.
+    ///
+    /// Normally that is the id with which a new account would start. But by the time of a retry,
+    /// the next owner may have registered, and a restore may then have raised that id above the
+    /// owner's ids. So we take the owner's oldest id if it is lower.
+    fn next_owners_installation(&mut self, user: &UserId) -> Result<InstallationId, ApplyFault> {
+        let first = self.new_account(user)?.next_installation.unwrap_or(InstallationId(u32::MAX));
+        let owner = self.records.read(&AccountRecordKey(user))?;
+        Ok(owner.map_or(first, |owner| first.min(owner.oldest_installation())))
+    }
+
+    /// Erases the current owner of the name at `time`, unless this `erasure` was applied before.
     pub(super) fn erase_once(
         &mut self,
         user: &UserId,
         erasure: ErasedTag,
+        time: TimestampMs,
     ) -> Result<(), ApplyFault> {
         let key = ErasedKey(UserHash::of(user));
         let mut erased = self.records.read(&key)?.unwrap_or_default();
@@ -80,7 +143,7 @@ impl<S: StateRead> Machine<'_, S> {
         erased.add(user, erasure);
 
         let account = self.records.read(&AccountRecordKey(user))?;
-        self.add_erasure_tombstone(user, account.as_ref())?;
+        self.add_erasure_tombstone(user, account.as_ref(), time)?;
 
         if let Some(account) = account {
             // Keep short hashes (*tags*) of the user's identity keys and account key, so that a
@@ -152,7 +215,7 @@ impl<S: StateRead> Machine<'_, S> {
     /// Returns the tags of the identity keys of the user's former and current devices, and of the
     /// account key.
     fn identities(&mut self, user: &UserId, account: &Account) -> Result<Vec<KeyTag>, ApplyFault> {
-        let former = self.records.read(&FormerDevicesKey(user))?.unwrap_or_default();
+        let former = self.former_devices(user)?;
         let mut tags: Vec<_> = former.identities().collect();
         for entry in &account.devices {
             let record = self.device_record(user, entry.device)?;

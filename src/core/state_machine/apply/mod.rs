@@ -35,8 +35,8 @@
 //!
 //! - A publish skips the keys that wait in a pool of its user, or may have been handed out (see
 //!   `used_keys`).
-//! - Publishes, removals and access keys are ordered by their callers' times, so neither a retry
-//!   nor a late first attempt undoes a later write (see `order`).
+//! - A write has its whole effect, or is refused. It has its caller's time, so neither a retry nor
+//!   a late first attempt undoes a later write (see `order`).
 //! - An *import* is a publish that migrates a device from another system. It is refused if the user
 //!   has ever had a device with that id.
 //!
@@ -85,7 +85,7 @@ use oncekey_types::{
 };
 
 use crate::{
-    ApplyFault,
+    ApplyFault, ClusterVersion,
     command::{Batch, Command, Policy},
     outcome::{Outcome, PoolSummary, Refusal},
     record::{
@@ -224,7 +224,7 @@ fn apply_within(
     // All requests of this batch can be retried until the same time.
     let expires = meta.time.plus(Duration::from_millis(batch.policy.retry_window_ms));
     #[cfg(any(test, feature = "test-util"))]
-    let expires = if meta.version >= crate::ClusterVersion::TEST {
+    let expires = if meta.version >= ClusterVersion::TEST {
         expires.plus(Duration::from_millis(1))
     } else {
         expires
@@ -325,10 +325,16 @@ impl<S: StateRead> Machine<'_, S> {
             Command::Tlog(step) => self.advance_tlog(step),
             Command::Release(command) => self.release(*command),
             Command::Ingest(command) => self.ingest(command),
-            Command::Erase(command) => self.erase(command),
+            Command::Erase(command) => self.erase(command, None),
             Command::PutAccessKey(command) => self.put_access_key(command),
             Command::Sweep(command) => Ok(self.sweep(command)?),
+            Command::EraseAt(command, time) => self.erase(command, Some(*time)),
         }
+    }
+
+    /// Whether the shard still follows the rules of [`ClusterVersion::FIRST`].
+    fn is_first_version(&self) -> bool {
+        self.meta.version == ClusterVersion::FIRST
     }
 
     /// Returns the log time, which is not a date. The date is in `wall`.

@@ -183,7 +183,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Ok(Vec::new());
         }
         let index = self.records.read(&PoolIndexKey(user, device, pool.kind))?;
-        Ok(index.unwrap_or_default().waiting(pool)?)
+        Ok(index.unwrap_or_default().take_waiting(pool)?)
     }
 
     /// The key at this position of a pool, even if it has already been handed out.

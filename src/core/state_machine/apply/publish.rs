@@ -8,18 +8,20 @@
 //! key or Signal registration id changes, the publish begins a new *installation*, which drops all
 //! earlier prekeys.
 //!
-//! A part of a publish is *superseded*, and left out, if a later write has already decided it (see
-//! `order`).
-//!
 //! A publish is atomic. It is first carried out in memory, on a [`Draft`], and written only when
-//! all its parts have passed their checks.
+//! all its parts have passed their checks. If a part would undo a later write, the publish is
+//! refused (see `order`). Under the first cluster version, such a part is *superseded* instead: it
+//! is left out, and the rest takes effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use oncekey_types::{
     OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
     key::{IdentityKind, OneTimePreKey, SignedPreKey},
-    limits::PREKEY_KINDS_MAX,
+    limits::{PREKEY_KINDS_MAX, UPLOAD_MAX, WRITE_TIME_AHEAD_MAX},
 };
 
 use super::{
@@ -38,20 +40,23 @@ use crate::{
         PublishMode,
     },
     digest::{self, PreKeyTag},
-    outcome::{Outcome, PublishPart, Published, Refusal, Superseded},
+    outcome::{LaterEvent, Outcome, PublishPart, Published, Refusal, Superseded},
     record::{
         account::{Account, AccountRecordKey, Authentication, DeviceEntry},
         device::{Device, DeviceKey, WriteTimes},
-        former::FormerDevicesKey,
         pool_index::{PoolIndex, PoolIndexKey, PooledKey},
     },
     state::StateRead,
 };
 
+/// How far the times of two new writes can differ, if both clocks are accepted as right.
+const SKEW_MAX: Duration = WRITE_TIME_AHEAD_MAX.saturating_mul(2);
+
 /// The records of a device, as a publish changes them in memory.
 struct Draft {
     /// The time of the publish.
     time: TimestampMs,
+    is_first_version: bool,
     record: Device,
     entry: DeviceEntry,
     used: UsedKeys,
@@ -81,6 +86,8 @@ struct PoolChange {
     dropped: Vec<usize>,
     /// Those of the dropped keys that are not appended again.
     forgotten: Vec<PreKeyTag>,
+    /// The uploaded keys that are skipped because they are known.
+    skipped: BTreeSet<PreKeyTag>,
     appended: Vec<OneTimePreKey>,
     expires: Vec<UnixSeconds>,
     /// Whether the pool is rationed once keys have been appended.
@@ -123,14 +130,28 @@ impl<S: StateRead> Machine<'_, S> {
         // Continue with the stored device, or start from one without prekeys.
         let is_new = begins_installation(command, stored)?;
         let (record, Accepted { entry, evicted }) = match previous.clone() {
-            Some((record, entry)) if !is_new => (record, Accepted { entry, evicted: None }),
+            Some((record, entry)) if !is_new => {
+                self.check_first_registration_id(command, &record)?;
+                (record, Accepted { entry, evicted: None })
+            }
             _ => self.new_installation(command, &account, stored)?,
         };
 
         self.check_published_list(command, &account)?;
 
         // Carry out the publish in memory.
-        let mut draft = self.draft(command, &account, record, entry)?;
+        let mut draft = Draft {
+            time: command.time,
+            is_first_version: self.is_first_version(),
+            record,
+            entry,
+            used: self.used_keys(command, &account)?,
+            reply: Published::default(),
+        };
+        draft.note_publish(command);
+        if command.can_register() && (is_new || command.may_return() || self.is_first_version()) {
+            draft.record.times.registered = draft.record.times.registered.max(command.time);
+        }
         let ending = previous.filter(|_| is_new);
         if let Some((_, entry)) = &ending {
             self.release_waiting_keys(user, entry, &mut draft.used)?;
@@ -145,9 +166,10 @@ impl<S: StateRead> Machine<'_, S> {
             if has_keys || draft.entry.pool(upload.kind).is_some() {
                 changes.push(self.plan_pool(user, &account, &mut draft, pool, upload)?);
             } else if upload.replace {
-                draft.replace_absent_pool(pool, upload);
+                draft.replace_absent_pool(pool, upload)?;
             }
         }
+        draft.bar_effective_retry(&changes);
 
         // From here on the command is accepted.
         if let Some((record, entry)) = &ending {
@@ -221,7 +243,7 @@ impl<S: StateRead> Machine<'_, S> {
             return Err(Refusal::ImportOfErasedUser.into());
         }
 
-        let former = self.records.read(&FormerDevicesKey(&import.user))?.unwrap_or_default();
+        let former = self.former_devices(&import.user)?;
         let removed = self.tombstones(&import.user)?.of_device(import.device);
         if former.may_have(import.device) || removed > TimestampMs(0) {
             return Err(Refusal::ImportOfFormerDevice.into());
@@ -246,6 +268,7 @@ impl<S: StateRead> Machine<'_, S> {
         if let Some(signed) = &command.signed {
             self.may_register(user, &signed.by, &new, account, stored)?;
         }
+        self.check_may_return(command)?;
 
         let mut accepted = self.find_place(user, account, &new, command.device_list())?;
         self.check_not_erased(user, &new.identity_key.key)?;
@@ -256,7 +279,11 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         let has_tombstone = self.tombstones(user)?.earliest(device) > TimestampMs(0);
-        let reinstalled = if stored.is_some() || has_tombstone { time } else { TimestampMs(0) };
+        let reinstalled = match stored {
+            Some(stored) if !self.is_first_version() => time.max(stored.times.next()),
+            None if !has_tombstone => TimestampMs(0),
+            Some(_) | None => time,
+        };
         // A device can reinstall itself without a token. That must not hold up its removal.
         let registered = stored.map_or(TimestampMs(0), |stored| stored.times.registered);
         let first = stored.map_or(time, |stored| stored.times.first);
@@ -285,26 +312,6 @@ impl<S: StateRead> Machine<'_, S> {
         Ok((record, accepted))
     }
 
-    /// Starts the draft of a publish for the device with this `record` and `entry`.
-    fn draft(
-        &mut self,
-        command: &PublishKeys,
-        account: &Account,
-        mut record: Device,
-        entry: DeviceEntry,
-    ) -> Result<Draft, ApplyFault> {
-        let time = command.time;
-        let used = self.used_keys(command, account)?;
-
-        record.times.latest = record.times.latest.max(time);
-        if command.can_register() {
-            record.times.registered = record.times.registered.max(time);
-        }
-        record.info.registration_id = command.registration_id.or(record.info.registration_id);
-
-        Ok(Draft { time, record, entry, used, reply: Published::default() })
-    }
-
     /// Decides which keys enter and leave a pool, and checks the pool's limits. `pool` is the
     /// position of the `upload` in its publish. Updates the draft, and returns the changes for
     /// [`change_pool`](Self::change_pool) to write.
@@ -331,24 +338,29 @@ impl<S: StateRead> Machine<'_, S> {
         // Find the keys that still wait in the pool, and leave out the expired ones at its front.
         let device = draft.entry.device;
         let cursor = draft.entry.pool_mut(kind);
-        let mut waiting = self.waiting_keys(user, device, cursor)?;
+        let mut index = PoolIndex::default();
+        if cursor.has_had_keys {
+            index = self.records.read(&PoolIndexKey(user, device, kind))?.unwrap_or_default();
+        }
+        let mut waiting = index.take_waiting(cursor)?;
+        let PoolIndex(mut handed_out) = index;
         let skipped = count_expired(&waiting, self.wall.to_seconds());
         waiting.drain(..skipped);
         let expired = cursor.head..cursor.head + skipped as u64;
         cursor.head = expired.end;
 
-        // A replacement drops only the keys of earlier publishes. Those with its own time come from
-        // its first attempt, or from the other parts of an upload that a backend had to split.
-        let is_superseded = draft.order_upload(pool, upload);
+        // A replacement drops only the keys of earlier publishes. Those with its own time may come
+        // from its first attempt.
+        let is_superseded = draft.order_upload(pool, upload)?;
         let is_replaced = |key: &&PooledKey| upload.replace && !is_superseded && key.time < time;
         let replaced = waiting.iter().filter(is_replaced).map(|key| key.tag).collect();
 
-        // A later replacement would have dropped the uploaded keys, had they arrived before it.
         let mut change =
             PoolChange { kind, expired, rationed: upload.rationed, ..PoolChange::default() };
         if !is_superseded {
             draft.admit_keys(pool, upload, &waiting, &replaced, &mut admitted)?;
         }
+        draft.check_later_keys(upload, &handed_out, &waiting, &admitted)?;
         draft.drop_keys(&mut waiting, &replaced, &admitted, &mut change);
         for (position, key) in &admitted.keys {
             change.appended.push(upload.one_time_prekeys[*position].clone());
@@ -363,13 +375,18 @@ impl<S: StateRead> Machine<'_, S> {
         // otherwise still drop it, and a retry of this publish would then add it again.
         let mut has_changed = !change.dropped.is_empty() || !change.appended.is_empty();
         for key in waiting.iter_mut().filter(|key| admitted.repeated.contains(&key.tag)) {
-            has_changed |= key.time < time;
-            key.time = key.time.max(time);
+            has_changed |= key.time < draft.key_time();
+            key.time = key.time.max(draft.key_time());
         }
 
         // Keys that leave at the front, as the expired ones do, may stay in the index.
-        waiting.extend(admitted.keys.into_iter().map(|(_, key)| key));
-        change.index = has_changed.then_some(PoolIndex(waiting));
+        if has_changed {
+            draft.forget_handed_out(kind, &mut handed_out);
+            let appended = admitted.keys.into_iter().map(|(_, key)| key);
+            let keys = handed_out.into_iter().chain(waiting).chain(appended);
+            change.index = Some(PoolIndex(keys.collect()));
+        }
+        change.skipped = admitted.repeated;
         Ok(change)
     }
 
@@ -424,18 +441,40 @@ impl<S: StateRead> Machine<'_, S> {
 }
 
 impl Draft {
-    /// Makes `new` the signed prekey, unless a later publish had one. `now` is the leader's wall
-    /// clock.
+    /// Notes the time and the registration id of `command`.
+    fn note_publish(&mut self, command: &PublishKeys) {
+        let Device { times, info, .. } = &mut self.record;
+        times.latest = times.latest.max(self.time);
+        info.registration_id = command.registration_id.or(info.registration_id);
+    }
+
+    /// Refuses the publish if it `undoes` what a later one has decided, or one with the same time.
+    fn refuse_if(&self, undoes: bool) -> Result<(), Refusal> {
+        if !undoes || self.is_first_version {
+            return Ok(());
+        }
+        let earliest = self.record.times.next();
+        Err(Refusal::StaleWrite { time: self.time, earliest, event: LaterEvent::PreKeys })
+    }
+
+    /// The time that the publish gives its one-time prekeys. A refill may be earlier than the
+    /// registration, and a copy of that must not replace its keys.
+    fn key_time(&self) -> TimestampMs {
+        if self.is_first_version { self.time } else { self.time.max(self.record.times.began()) }
+    }
+
+    /// Makes `new` the signed prekey. `now` is the leader's wall clock.
     fn rotate_signed_prekey(
         &mut self,
         new: &SignedPreKey,
         now: TimestampMs,
     ) -> Result<(), Refusal> {
         let part = PublishPart::SignedPreKey;
-        let current = &mut self.record.info.signed_prekey;
-        let is_current = current.as_ref().is_some_and(|old| old.id == new.id && old.key == new.key);
+        let current = self.record.info.signed_prekey.as_ref();
+        let is_current = current.is_some_and(|old| old.id == new.id && old.key == new.key);
 
         let latest = self.record.times.signed_prekey;
+        self.refuse_if(self.time <= latest && current.is_some_and(|old| old != new))?;
         if self.time < latest {
             self.reply.superseded.extend((!is_current).then_some(Superseded { part, by: latest }));
             return Ok(());
@@ -446,7 +485,7 @@ impl Draft {
 
         self.record.times.signed_prekey = self.time;
         self.entry.note_signed_prekey(new);
-        *current = Some(new.clone());
+        self.record.info.signed_prekey = Some(new.clone());
 
         // Many backends send the current key with every refill, which must not reset its age.
         if !is_current {
@@ -455,15 +494,14 @@ impl Draft {
         Ok(())
     }
 
-    /// Makes `new` the last-resort prekey of its kind, unless a later publish had one. Returns
-    /// whether that has changed the key.
+    /// Makes `new` the last-resort prekey of its kind. Returns whether that has changed the key.
     fn rotate_last_resort(&mut self, pool: usize, new: &LastResort) -> Result<bool, Refusal> {
         let part = PublishPart::LastResort { pool };
         let current = self.record.info.last_resort(new.kind);
-        let is_current = current.is_some_and(|current| current.prekey == new.prekey);
+        let is_current = current.as_ref().is_some_and(|current| current.prekey == new.prekey);
 
-        let history = self.record.history_mut(new.kind);
-        let latest = history.last_resort_at;
+        let latest = self.record.history_mut(new.kind).last_resort_at;
+        self.refuse_if(self.time <= latest && current.is_some() && !is_current)?;
         if self.time < latest {
             self.reply.superseded.extend((!is_current).then_some(Superseded { part, by: latest }));
             return Ok(false);
@@ -471,7 +509,7 @@ impl Draft {
         if !self.used.admit_reusable(tag(new.kind, &new.prekey)) {
             return Err(Refusal::OneTimePreKeyReused { part });
         }
-        history.last_resort_at = self.time;
+        self.record.history_mut(new.kind).last_resort_at = self.time;
 
         let stored = &mut self.record.info.last_resort;
         stored.retain(|other| other.kind != new.kind);
@@ -490,9 +528,11 @@ impl Draft {
         admitted: &mut Admitted,
     ) -> Result<(), Refusal> {
         let kind = upload.kind;
-        let time = self.time;
-        let later = waiting.iter().filter(|key| self.is_id(kind, key.id) && key.time > time);
-        let later: BTreeMap<_, _> = later.map(|key| (key.id, key)).collect();
+        let time = self.key_time();
+        let supersedes =
+            |key: &&PooledKey| self.is_first_version && self.is_id(kind, key.id) && key.time > time;
+        let later: BTreeMap<_, _> =
+            waiting.iter().filter(supersedes).map(|key| (key.id, key)).collect();
 
         for (position, key) in upload.one_time_prekeys.iter().enumerate() {
             let tag = tag(kind, key);
@@ -525,6 +565,46 @@ impl Draft {
         Ok(())
     }
 
+    /// Refuses an `upload` that would drop a key of a publish that is no earlier, or give its id to
+    /// one of the `admitted` keys. The keys that were `handed_out` count too, so that a fetch does
+    /// not let the copy of a refused publish pass.
+    fn check_later_keys(
+        &self,
+        upload: &PoolUpload,
+        handed_out: &[PooledKey],
+        waiting: &[PooledKey],
+        admitted: &Admitted,
+    ) -> Result<(), Refusal> {
+        let kind = upload.kind;
+        let later = || handed_out.iter().chain(waiting).filter(|key| key.time >= self.time);
+        self.refuse_if(
+            later().any(|key| self.is_id(kind, key.id) && admitted.ids.contains(&key.id)),
+        )?;
+
+        if !upload.replace || later().next().is_none() {
+            return Ok(());
+        }
+        let uploaded = upload.one_time_prekeys.iter().map(|key| (key.id, tag(kind, key)));
+        let uploaded = BTreeSet::from_iter(uploaded);
+        self.refuse_if(later().any(|key| !uploaded.contains(&(key.id, key.tag))))
+    }
+
+    /// Keeps only those of the `handed_out` keys that may be later than a new publish from a slow
+    /// clock. A publish that is earlier than one of the others is refused from now on, because we
+    /// could not tell whether it conflicts with that key.
+    fn forget_handed_out(&mut self, kind: PreKeyKind, handed_out: &mut Vec<PooledKey>) {
+        if self.is_first_version {
+            return handed_out.clear();
+        }
+
+        let is_old = |key: &&PooledKey| self.time.since(key.time) > SKEW_MAX;
+        let old = handed_out.iter().take_while(is_old).count();
+        let history = self.record.history_mut(kind);
+        for key in handed_out.drain(..old.max(handed_out.len().saturating_sub(UPLOAD_MAX))) {
+            history.replaced_at = history.replaced_at.max(key.time.next().min(self.time));
+        }
+    }
+
     /// Takes those keys out of `waiting` that are `replaced`, or whose ids now belong to `admitted`
     /// keys, and notes them in `change`.
     fn drop_keys(
@@ -548,10 +628,21 @@ impl Draft {
             }
 
             // We forget the key, so only its time can keep a retry of its publish from adding it
-            // again. The time stops at our own, so that a retry of this publish is not superseded.
+            // again. The time stops at our own, so that a retry of this publish is not refused.
             let after_key = key.time.next().min(self.time);
             let history = self.record.history_mut(change.kind);
             history.replaced_at = history.replaced_at.max(after_key);
+        }
+    }
+
+    /// Makes sure that a retry is refused if it would have an effect. That is so if the publish skips
+    /// a waiting key and also drops it, because it has the key under another id or kind.
+    fn bar_effective_retry(&mut self, changes: &[PoolChange]) {
+        for change in changes.iter().filter(|_| !self.is_first_version) {
+            let mut forgotten = changes.iter().flat_map(|other| &other.forgotten);
+            if forgotten.any(|tag| change.skipped.contains(tag)) {
+                self.record.history_mut(change.kind).replaced_at = self.time.next();
+            }
         }
     }
 
@@ -573,7 +664,7 @@ impl Draft {
     }
 
     /// Refuses a new one-time prekey whose `id` is that of the last-resort prekey of its `kind`. If
-    /// the last-resort prekey is the later of the two, returns its time instead.
+    /// the last-resort prekey supersedes the key, returns its time instead.
     fn check_last_resort_id(
         &self,
         kind: PreKeyKind,
@@ -588,34 +679,39 @@ impl Draft {
 
         let latest = self.record.history(kind).map(|history| history.last_resort_at);
         match latest {
-            Some(latest) if latest > self.time => Ok(Some(latest)),
+            Some(latest) if self.is_first_version && latest > self.time => Ok(Some(latest)),
             Some(_) | None => Err(Refusal::IdOfLastResort { part, id }),
         }
     }
 
     /// Notes the time of a replacement that has no keys, of a pool that does not exist. It creates
     /// no pool, but an earlier refill may still arrive. The number of such notes is bounded.
-    fn replace_absent_pool(&mut self, pool: usize, upload: &PoolUpload) {
+    fn replace_absent_pool(&mut self, pool: usize, upload: &PoolUpload) -> Result<(), Refusal> {
         let has_room = self.record.histories.len() < PREKEY_KINDS_MAX;
         if has_room || self.record.history(upload.kind).is_some() {
-            self.order_upload(pool, upload);
+            self.order_upload(pool, upload)?;
         }
+        Ok(())
     }
 
-    /// Returns whether the one-time prekeys of `upload` are superseded, because a later publish has
-    /// replaced their pool. Otherwise, if `upload` replaces the pool, notes its time.
-    fn order_upload(&mut self, pool: usize, upload: &PoolUpload) -> bool {
-        let history = self.record.history_mut(upload.kind);
-        let is_superseded = self.time < history.replaced_at;
+    /// Refuses an `upload` to a pool that a later publish has replaced, and notes the time of a
+    /// replacement. Returns whether the upload's one-time prekeys are superseded instead.
+    fn order_upload(&mut self, pool: usize, upload: &PoolUpload) -> Result<bool, Refusal> {
+        let replaced_at = self.record.history_mut(upload.kind).replaced_at;
+        let is_late = self.time < replaced_at;
         let changes_pool = upload.replace || !upload.one_time_prekeys.is_empty();
+        self.refuse_if(is_late && changes_pool)?;
 
-        if is_superseded && changes_pool {
+        // A new installation has nothing to replace, and its first refill may have a slow clock.
+        let replaces =
+            upload.replace && (self.time > self.record.times.began() || self.is_first_version);
+        if is_late && changes_pool {
             let part = PublishPart::OneTimePreKeys { pool };
-            self.reply.superseded.push(Superseded { part, by: history.replaced_at });
-        } else if upload.replace {
-            history.replaced_at = self.time;
+            self.reply.superseded.push(Superseded { part, by: replaced_at });
+        } else if replaces {
+            self.record.history_mut(upload.kind).replaced_at = self.time;
         }
-        is_superseded
+        Ok(is_late)
     }
 }
 

@@ -139,7 +139,8 @@ impl<S: StateRead> Machine<'_, S> {
     /// Erases a user who is in the backup but was erased after it was taken. `next` is the
     /// installation id that the original erasure returned.
     fn erase_again(&mut self, user: &UserId, next: InstallationId) -> Result<(), ApplyFault> {
-        self.erase_once(user, digest::erasure_in_restore(user, self.meta.origin.epoch()))?;
+        let erasure = digest::erasure_in_restore(user, self.meta.origin.epoch());
+        self.erase_once(user, erasure, self.wall)?;
 
         // The installation ids of the next user with this name must start at `next` or above. A
         // later restore takes lower ids for those of the erased user, and would erase the new user
@@ -152,7 +153,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Whether this restore has erased the name.
-    fn is_erased_again(&mut self, user: &UserId) -> Result<bool, ApplyFault> {
+    pub(super) fn is_erased_again(&mut self, user: &UserId) -> Result<bool, ApplyFault> {
         let erasure = digest::erasure_in_restore(user, self.meta.origin.epoch());
         let erased = self.records.read(&ErasedKey(UserHash::of(user)))?;
         Ok(erased.is_some_and(|erased| erased.erasures.contains(erasure)))

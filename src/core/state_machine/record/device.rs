@@ -5,7 +5,10 @@ use oncekey_types::{ByteString, DeviceId, InstallationId, PreKeyKind, TimestampM
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyReader, KeyWriter, Kind, first_fields};
-use crate::command::{DeviceInfo, PublishKeys};
+use crate::{
+    command::{DeviceInfo, PublishKeys},
+    digest::{self, InstallationTag},
+};
 
 pub(crate) struct DeviceKey<'a>(pub(crate) &'a UserId, pub(crate) DeviceId);
 
@@ -33,7 +36,8 @@ pub(crate) struct Device {
 pub(crate) struct WriteTimes {
     /// The device's first publish since it was last removed. A new installation keeps this time.
     pub(crate) first: TimestampMs,
-    /// The publish that began the installation, or zero if the device id has had no earlier one.
+    /// The publish that began the installation, or just after the last write of the installation
+    /// that it has replaced, whichever is later. It is zero if the device id has had no earlier one.
     pub(crate) reinstalled: TimestampMs,
     /// The latest publish that has registered the device, or would have after a removal.
     pub(crate) registered: TimestampMs,
@@ -41,6 +45,18 @@ pub(crate) struct WriteTimes {
     pub(crate) signed_prekey: TimestampMs,
     /// The latest publish of all.
     pub(crate) latest: TimestampMs,
+}
+
+impl WriteTimes {
+    /// When the installation began.
+    pub(crate) fn began(&self) -> TimestampMs {
+        self.first.max(self.reinstalled)
+    }
+
+    /// The earliest time that follows every write of this installation and of earlier ones.
+    pub(crate) fn next(&self) -> TimestampMs {
+        self.latest.max(self.reinstalled).next()
+    }
 }
 
 impl Device {
@@ -60,6 +76,14 @@ impl Device {
     pub(crate) fn shares_a_key(&self, publish: &PublishKeys) -> bool {
         publish.identity_key == self.info.identity_key
             || publish.authentication().is_some_and(|new| new.key == self.authentication_key)
+    }
+
+    /// The tag by which the installation is recognized after it has ended. One that signs is known
+    /// by its keys alone.
+    pub(crate) fn installation_tag(&self, device: DeviceId) -> InstallationTag {
+        let DeviceInfo { identity_key, registration_id, .. } = &self.info;
+        let registration_id = registration_id.filter(|_| !self.signs());
+        digest::installation(device, identity_key, &self.authentication_key, registration_id)
     }
 
     /// Decodes only the field `info` of an encoded device.
@@ -92,7 +116,7 @@ pub(crate) struct History {
     /// The number of uploads to the pool, which wraps around.
     pub(crate) uploads: u32,
     /// Earlier publishes add no keys to the pool, because it was replaced at this time, or the app
-    /// has overwritten one of their keys.
+    /// has or may have overwritten one of their keys.
     pub(crate) replaced_at: TimestampMs,
     /// The time of the latest publish that had a last-resort prekey of this kind.
     pub(crate) last_resort_at: TimestampMs,

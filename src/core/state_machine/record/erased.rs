@@ -82,6 +82,11 @@ impl<T: Copy + PartialEq, const MAX: usize> Newest<T, MAX> {
         self.0.contains(&item)
     }
 
+    /// Whether items may have been dropped.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.len() >= MAX
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = T> {
         self.0.iter().copied()
     }

@@ -1,11 +1,14 @@
 //! What is remembered of a user's installations that were removed or replaced. Fetches do not need
 //! this data, so it is stored apart from the account.
 
-use oncekey_types::{DeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
+use oncekey_types::{ByteString, DeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind, device::Device};
-use crate::digest::{self, InstallationTag, KeyTag};
+use crate::{
+    command::PublishKeys,
+    digest::{self, InstallationTag, KeyTag},
+};
 
 pub(crate) struct FormerDevicesKey<'a>(pub(crate) &'a UserId);
 
@@ -35,6 +38,26 @@ impl FormerDevices {
         Some(former.last_write)
     }
 
+    /// The time of the last write of any of them.
+    pub(crate) fn latest_write(&self) -> TimestampMs {
+        self.0.iter().map(|former| former.last_write).max().unwrap_or_default()
+    }
+
+    /// The time of the last write of the installation that has made the unsigned `publish`, if it
+    /// has ended. A registration id tells installations apart only if both have one.
+    pub(crate) fn last_write_of_author(&self, publish: &PublishKeys) -> Option<TimestampMs> {
+        let PublishKeys { device, ref identity_key, registration_id, .. } = *publish;
+        let identity = digest::key(&identity_key.key.0);
+        let tag = |id| digest::installation(device, identity_key, &ByteString::default(), id);
+        let tags = registration_id.map(|id| [tag(Some(id)), tag(None)]);
+
+        let is_author = |former: &&FormerDevice| match tags {
+            Some(tags) => tags.contains(&former.installation),
+            None => former.device == device && former.identity == identity,
+        };
+        Some(self.0.iter().rfind(is_author)?.last_write)
+    }
+
     /// Short hashes of the former identity keys. If the user is erased, these keys are barred from
     /// registering under the same name.
     pub(crate) fn identities(&self) -> impl Iterator<Item = KeyTag> {
@@ -42,10 +65,13 @@ impl FormerDevices {
     }
 
     /// Remembers an installation that is being removed or replaced.
-    pub(crate) fn remember(&mut self, device: DeviceId, record: &Device) {
-        let identity_key = &record.info.identity_key;
-        let installation = digest::installation(device, identity_key, &record.authentication_key);
-        let identity = digest::key(&identity_key.key.0);
+    pub(crate) fn remember(
+        &mut self,
+        device: DeviceId,
+        record: &Device,
+        installation: InstallationTag,
+    ) {
+        let identity = digest::key(&record.info.identity_key.key.0);
         let last_write = record.times.latest;
 
         self.0.retain(|former| former.installation != installation);

@@ -15,8 +15,8 @@ pub(crate) struct PoolIndexKey<'a>(
     pub(crate) PreKeyKind,
 );
 
-/// The keys of a pool in its order, as they were after its last publish. Fetches do not change this
-/// record.
+/// The keys of a pool in its order, as they were after its last publish. Some keys that had been
+/// handed out by then may precede them. Fetches do not change this record.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PoolIndex(pub(crate) Vec<PooledKey>);
 
@@ -36,13 +36,15 @@ impl PooledKey {
 }
 
 impl PoolIndex {
-    /// Returns the keys that still wait in the pool with this `cursor`. Keys leave a pool only at
-    /// its front, so they are the last ones of the index.
-    pub(crate) fn waiting(mut self, cursor: &Cursor) -> Result<Vec<PooledKey>, CorruptRecord> {
+    /// Takes out the keys that still wait in the pool with this `cursor`, and leaves those that are
+    /// gone. Keys leave a pool only at its front, so the waiting ones are the last of the index.
+    pub(crate) fn take_waiting(
+        &mut self,
+        cursor: &Cursor,
+    ) -> Result<Vec<PooledKey>, CorruptRecord> {
         let gone = self.0.len().checked_sub(cursor.count() as usize);
         let gone = gone.ok_or_else(|| corrupt(Kind::PoolIndex, "value", "has too few keys"))?;
-        self.0.drain(..gone);
-        Ok(self.0)
+        Ok(self.0.split_off(gone))
     }
 }
 

@@ -29,6 +29,11 @@ impl Tombstones {
         self.all_devices.max(self.of_device(device))
     }
 
+    /// Returns the time before which no device may register, or zero.
+    pub(crate) fn of_all_devices(&self) -> TimestampMs {
+        self.all_devices
+    }
+
     /// Returns the time of the id's own tombstone, or zero.
     pub(crate) fn of_device(&self, device: DeviceId) -> TimestampMs {
         let own = self.devices.iter().find(|(_, other)| *other == device);

@@ -378,6 +378,16 @@ impl Identity {
         Ok(true)
     }
 
+    /// The cluster version with which the cluster began, or the first one on a node that joined.
+    pub(crate) fn initial_version(&self) -> ClusterVersion {
+        self.record
+            .read()
+            .initial_members
+            .as_ref()
+            .map(|initial| initial.version)
+            .unwrap_or_default()
+    }
+
     /// The cluster version that a program must support to use this folder.
     pub(crate) fn pinned_version(&self) -> ClusterVersion {
         self.record.read().pinned_version

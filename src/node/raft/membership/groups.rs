@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_types::{NodeId, ShardId, ShardMap, limits};
 use tokio::time::Instant;
 
@@ -92,6 +93,12 @@ impl Shards {
 }
 
 impl Groups {
+    /// The cluster version under which commands are proposed. The first shard of a new cluster may
+    /// serve before the membership has recorded it.
+    pub(crate) fn active_version(&self) -> ClusterVersion {
+        self.membership.state().version.active.max(self.pool.identity.initial_version())
+    }
+
     /// All groups, in the order in which they started.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Group>> {
         [&self.membership.group].into_iter().chain(self.shards.iter().map(|shard| &shard.group))
@@ -148,15 +155,24 @@ impl Groups {
     }
 
     /// Whether `node` is on standby, which means that it should lead a group only if no other voter
-    /// can. That is so if it is not [fit](Self::fitness), its clock is wrong, or an operator has
-    /// paused it.
+    /// can. That is so if it is not [fit](Self::fitness), its clock is not known to be right, or an
+    /// operator has paused it.
     pub(crate) fn is_on_standby(&self, node: NodeId) -> bool {
         let is_unhealthy = if node == self.me {
             self.fitness() != Fitness::Leader
         } else {
             self.liveness.peers().cannot_lead(node)
         };
-        is_unhealthy || self.clock.is_wrong(node) || self.membership.state().paused.contains(&node)
+        let may_have_wrong_clock = self.clock.time().is_none() || self.clock.is_wrong(node);
+        is_unhealthy || may_have_wrong_clock || self.membership.state().paused.contains(&node)
+    }
+
+    /// Tells the cluster's clock whose clocks count.
+    pub(crate) fn update_clock_members(&self) {
+        let members = self.pool.others().into_keys().chain([self.me]).collect();
+        let state = self.membership.state();
+        let voters = state.shards.values().flat_map(|placement| &placement.current.voters);
+        self.clock.set_members(members, voters.copied().collect());
     }
 
     /// Whether this node holds a complete replica of `group` that it may serve.

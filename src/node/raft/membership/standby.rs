@@ -1,8 +1,8 @@
 //! Transfers leadership away from this node while it is on *standby*, which means that it should
 //! lead a group only if no other node can.
 //!
-//! A node is on standby while it is not [fit](Groups::fitness) to lead, while its clock is wrong,
-//! and while an operator has paused it.
+//! A node is on standby while it is not [fit](Groups::fitness) to lead, while its clock is wrong or
+//! no majority confirms it, and while an operator has paused it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,10 +19,6 @@ pub(crate) async fn run(groups: Arc<Groups>) {
     loop {
         ticks.tick().await;
 
-        // We judge our clock by comparing it with those of the other nodes, so first forget the
-        // nodes that were removed.
-        let others = groups.pool.others();
-        groups.clock.retain(|node| others.contains_key(&node));
         groups.clock.log_change();
         if !groups.is_on_standby(groups.me) {
             continue;

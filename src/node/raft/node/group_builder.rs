@@ -63,6 +63,7 @@ pub(crate) struct GroupBuilder {
     staging_space: Arc<StagingSpace>,
     watchers: Watchers,
     liveness: Arc<Liveness>,
+    clock: Arc<ClusterClock>,
     cluster: watch::Receiver<Arc<ClusterState>>,
 }
 
@@ -87,6 +88,7 @@ pub(crate) async fn start(
         watchers: Watchers::default(),
         liveness: Arc::new(Liveness::new(config.timing)),
         cluster: state.clone(),
+        clock: Arc::clone(clock),
     };
 
     let kind = GroupKind::Membership(published);
@@ -182,7 +184,7 @@ impl GroupBuilder {
             cluster: self.cluster.clone(),
             version_min: Arc::default(),
             log_clock,
-            clock: environment.clock.clone(),
+            clock: Arc::clone(&self.clock),
             metrics: Arc::clone(&group.metrics),
             spans: environment.spans.clone(),
         });

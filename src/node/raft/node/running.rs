@@ -3,12 +3,13 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
+use oncekey_state_machine::ClusterVersion;
 use oncekey_storage::{
     disk::DiskSpace,
     state::{StateEngine, StateTimes},
     wal::{Wal, WalTimes},
 };
-use oncekey_types::{LogIndex, NodeId, ShardId, UserHash, UserId};
+use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, UserHash, UserId};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -95,6 +96,23 @@ impl Node {
 
     pub fn environment(&self) -> &Environment {
         &self.inner.environment
+    }
+
+    /// The time of the cluster, or `None` while no majority of its clocks agrees. The clock of the
+    /// [environment](Self::environment) then shows this machine's time, which may be wrong.
+    pub fn time(&self) -> Option<TimestampMs> {
+        self.inner.groups.clock.time()
+    }
+
+    /// The cluster version under which commands are proposed, as far as this node knows.
+    pub fn active_version(&self) -> ClusterVersion {
+        self.inner.groups.active_version()
+    }
+
+    /// The cluster version that this node has confirmed. It is at least the active one, even if the
+    /// node has been cut off since.
+    pub fn pinned_version(&self) -> ClusterVersion {
+        self.inner.identity.pinned_version()
     }
 
     /// The round trip to the farthest node that is alive, up to half a second.

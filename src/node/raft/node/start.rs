@@ -98,6 +98,7 @@ impl Node {
         let (groups, builder) =
             group_builder::start(&config, &disk, &pool, &faults, &clock).await?;
         let groups = Arc::new(groups);
+        groups.update_clock_members();
         tasks.spawn(builder.run(Arc::clone(&groups)).boxed());
 
         // The groups run, so the node can now answer all requests of other nodes.
@@ -218,10 +219,9 @@ fn spawn_tasks(
     let groups = &node.groups;
     let pool = || Arc::clone(&groups.pool);
     let liveness = || Arc::clone(&groups.liveness);
-    let clock = || Arc::clone(&groups.clock);
 
     // Watch the other nodes, and hold elections.
-    tasks.spawn(reports::gather(pool(), Arc::clone(&node.reports), clock()).boxed());
+    tasks.spawn(reports::gather(Arc::clone(groups), Arc::clone(&node.reports)).boxed());
     tasks.spawn(standby::run(Arc::clone(groups)).boxed());
     let contacted = Arc::clone(groups);
     let contact = move |node, leads: &_, asked| contacted.note_leader(node, leads, asked);

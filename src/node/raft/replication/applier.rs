@@ -439,7 +439,10 @@ impl Applier {
         let changes_count = |command: &Command| {
             matches!(
                 command,
-                Command::PublishKeys(_) | Command::RemoveDevice(_) | Command::Erase(_)
+                Command::PublishKeys(_)
+                    | Command::RemoveDevice(_)
+                    | Command::Erase(_)
+                    | Command::EraseAt(..)
             )
         };
         if !self.is_meta_noted

@@ -124,6 +124,7 @@ pub(crate) async fn submit(
             return Err(LeaderError::Unknown);
         }
         if leader == groups.me {
+            shard.batcher.raise_version(groups.active_version());
             return shard.batcher.submit(command.clone(), trace::current()).await;
         }
         forward(groups, shard, leader, Box::new(command.clone()), timeout).await
@@ -142,7 +143,7 @@ async fn forward(
     command: Box<Command>,
     timeout: Duration,
 ) -> Result<(Outcome, LogIndex), LeaderError> {
-    let version = groups.membership.state().version.active;
+    let version = groups.active_version();
     let send = async |trace| {
         // Fetches are small and frequent, so the forwarder sends several in one frame.
         if matches!(*command, Command::Fetch(_)) {

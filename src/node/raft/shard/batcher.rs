@@ -47,7 +47,7 @@ use tokio::{
 use crate::{
     cluster::state::ClusterState,
     environment::{
-        Clock,
+        cluster_clock::ClusterClock,
         poll::poll_once,
         trace::{Attribute, Span, SpanKind, SpanSink, TraceContext},
     },
@@ -222,7 +222,7 @@ pub(crate) struct Proposer {
     /// See [`Batcher::raise_version`].
     pub(crate) version_min: Arc<Mutex<ClusterVersion>>,
     pub(crate) log_clock: Arc<LogClock>,
-    pub(crate) clock: Clock,
+    pub(crate) clock: Arc<ClusterClock>,
     pub(crate) metrics: Arc<ShardMetrics>,
     pub(crate) spans: Option<Arc<dyn SpanSink>>,
 }
@@ -304,7 +304,14 @@ impl Proposer {
         // The entry carries the time, the limits and the version, so that all replicas apply it in
         // the same way.
         let time = self.log_clock.now();
-        let wall = self.clock.now();
+        let Some(wall) = self.clock.time() else {
+            // A wrong date would expire keys on all replicas. The callers wait for a leader that
+            // has the time.
+            for (_, reply) in replies {
+                let _ = reply.send(Err(LeaderError::NotLeader { leader: None }));
+            }
+            return;
+        };
         let active = self.cluster.borrow().version.active;
         let version = active.max(*self.version_min.lock());
         let (batch, bytes) = commands.encode(time, wall, self.policy, version);

@@ -236,7 +236,7 @@ impl<'a> Mover<'a> {
     /// Has the target's leader commit one part.
     async fn ingest(&self, part: Arc<Ingest>) -> Result<Outcome, BoxError> {
         let target = self.target;
-        let version = self.growth.groups.membership.state().version.active;
+        let version = self.growth.groups.active_version();
         let command = &|| Command::Ingest(Box::new(Ingest::clone(&part)));
         let attempt = move |leader: NodeId, left: Duration| async move {
             loop {

@@ -13,12 +13,12 @@ use oncekey_state_machine::NetCount;
 use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
     cluster::state::{MEMBERSHIP_GROUP, shard_of_group},
-    environment::{Clock, cluster_clock::ClusterClock},
+    environment::{Clock, cluster_clock::ClockReading},
     failover::alarm::GroupAlarm,
     group::{monitor, raft_group::Group},
     liveness::{detector::Liveness, peer_table::PeerPath},
@@ -67,6 +67,16 @@ pub struct NodeReport {
     pub server_alarms: Vec<ServerAlarm>,
     /// The repairs of the node's replicas in the last day. A restart forgets them.
     pub repairs: Vec<RepairReport>,
+    /// What it knows of the other members' clocks. Release 0.1 does not send this.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub clocks: Option<BTreeMap<NodeId, ClockReading>>,
+}
+
+/// Decodes an optional field at the end of a message, which is `None` if the bytes end before it.
+fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    Ok(Option::deserialize(from).unwrap_or(None))
 }
 
 /// The last repair of a replica.
@@ -201,6 +211,7 @@ impl Reporter {
             group_alarms: group_alarms(&self.groups),
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
+            clocks: Some(self.groups.clock.readings()),
         }
     }
 
@@ -279,33 +290,61 @@ impl Reports {
     }
 }
 
-/// Polls all other nodes for their reports, and passes their times on to the cluster `clock`. Runs
+/// Polls all other nodes for their reports, and passes their times on to the cluster's clock. Runs
 /// until the node stops.
-pub(crate) async fn gather(pool: Arc<PeerPool>, reports: Arc<Reports>, clock: Arc<ClusterClock>) {
-    let mut ticks = pool.ticks.every(EVERY);
+pub(crate) async fn gather(groups: Arc<Groups>, reports: Arc<Reports>) {
+    let pool = &groups.pool;
+    let mut ticks = pool.ticks.every(groups.liveness.timing.heartbeat());
+    let mut next_round = Instant::now();
+    let mut member_changes = 0;
     let mut pending = BTreeSet::new();
     let mut requests = JoinSet::new();
 
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            Some(Ok((node, reply))) = requests.join_next() => {
+            Some(Ok((node, asked, reply))) = requests.join_next() => {
                 pending.remove(&node);
                 if let Ok::<NodeReport, _>(report) = reply {
-                    clock.note(node, report.now);
+                    note_clocks(&groups, node, &report, Instant::elapsed(&asked));
                     reports.0.lock().insert(node, (Instant::now(), report));
                 }
                 continue;
             }
         }
 
+        // A node without a time serves hardly anything, so it does not wait for the next round.
+        let changes = pool.known_members.changes();
+        let has_same_members = std::mem::replace(&mut member_changes, changes) == changes;
+        if Instant::now() < next_round && has_same_members && groups.clock.time().is_some() {
+            continue;
+        }
+        next_round = pool.ticks.next(EVERY);
+        groups.update_clock_members();
+
         // Ask each node, unless our last request to it is still unanswered.
         for node in pool.others().into_keys() {
             if !pending.insert(node) {
                 continue;
             }
-            let pool = Arc::clone(&pool);
-            requests.spawn(async move { (node, pool.call(node, GetReport, TIMEOUT).await) });
+            let pool = Arc::clone(pool);
+            let asked = Instant::now();
+            requests.spawn(async move { (node, asked, pool.call(node, GetReport, TIMEOUT).await) });
         }
+    }
+}
+
+/// Notes the clocks in the `report` of `node`, whose request `took` so long.
+fn note_clocks(groups: &Groups, node: NodeId, report: &NodeReport, took: Duration) {
+    // The report has waited while this process was paused, so its times are behind.
+    if took > TIMEOUT {
+        return;
+    }
+
+    // Each hop adds to the age, so that our own reading is not taken for news when it comes back.
+    let own = (node, ClockReading { time: report.now, age: Duration::ZERO });
+    let remembered = report.clocks.iter().flatten().map(|(other, reading)| (*other, *reading));
+    for (node, reading) in remembered.chain([own]) {
+        groups.clock.note(node, ClockReading { age: reading.age.saturating_add(took), ..reading });
     }
 }

@@ -112,8 +112,8 @@ fn shards_without_quorum(view: &ClusterView) -> Option<Alarm> {
     let shards = groups_where(view, |group| group.shard.is_some() && !view.has_quorum(group))?;
     let summary = format!("{} {} no quorum", groups(&shards), plural(shards.len(), "has", "have"));
     let detail = format!(
-        "most voters are down, or node {} is cut off from them. Users get bundles without one-time prekeys, or none \
-         if every replica is lost, and cannot upload. Start the nodes, or repair the network",
+        "most voters are down, or node {} is cut off from them. Requests for their users fail, unless they \
+         allow a stale reply without one-time prekeys. Start the nodes, or repair the network",
         view.me
     );
     Some(AlarmKind::QuorumLost.alarm(summary, detail))
@@ -141,8 +141,8 @@ fn shards_without_leader(view: &ClusterView) -> Option<Alarm> {
     let is_leaderless = |group: &GroupView| view.has_quorum(group) && !group.has_leader;
     let shards = groups_where(view, |group| group.shard.is_some() && is_leaderless(group))?;
     let summary = format!("{} {} no leader", groups(&shards), plural(shards.len(), "has", "have"));
-    let detail = "most voters answer, but no leader has a quorum. Users get bundles without one-time prekeys, and \
-                  cannot upload";
+    let detail = "most voters answer, but no leader has a quorum. Requests for their users fail, unless they \
+                  allow a stale reply without one-time prekeys";
     Some(AlarmKind::ShardWithoutLeader.alarm(summary, detail))
 }
 

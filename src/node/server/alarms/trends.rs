@@ -11,7 +11,10 @@ use oncekey_raft::metrics::Histogram;
 use tokio::time::Instant;
 
 use super::kind::AlarmKind;
-use crate::{app::App, telemetry::counters::Metrics};
+use crate::{
+    app::{App, OLD_WRITE_AGE},
+    telemetry::counters::Metrics,
+};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
 const SAMPLES_MAX: usize = 16;
@@ -19,6 +22,8 @@ const SAMPLES_MAX: usize = 16;
 /// while the node catches up and leaders are rebalanced.
 const SAMPLES_MIN: usize = 6;
 const EVENTS_MIN: u64 = 100;
+/// A backend whose clock is behind must be noticed even if it writes rarely.
+const OLD_WRITES_MIN: u64 = 3;
 /// A sync is slow above this duration. It must be a bucket bound of the histogram.
 const SLOW_SYNC_US: u64 = 65_536;
 /// A request is slow above this duration, which must be a bucket bound of the histogram. It is
@@ -50,6 +55,8 @@ struct Sample {
     refused_requests: Ratio,
     /// The writes that were refused for their time, or of which a part was superseded.
     stale_writes: Ratio,
+    /// The writes whose time was minutes behind, whether or not they were refused.
+    old_writes: Ratio,
     elections_won: u64,
     replicas: u64,
 }
@@ -74,10 +81,14 @@ impl Ratio {
     /// The percentage since the `earlier` totals, if it reaches `percent_min` and is based on
     /// enough events.
     fn percent_since(self, earlier: Self, percent_min: u64) -> Option<u64> {
+        self.percent_of_at_least(EVENTS_MIN, earlier, percent_min)
+    }
+
+    fn percent_of_at_least(self, events_min: u64, earlier: Self, percent_min: u64) -> Option<u64> {
         let part = self.part.saturating_sub(earlier.part);
         let whole = self.whole.saturating_sub(earlier.whole);
         let percent = (100 * part).checked_div(whole)?;
-        (part >= EVENTS_MIN && percent >= percent_min).then_some(percent)
+        (part >= events_min && percent >= percent_min).then_some(percent)
     }
 }
 
@@ -98,10 +109,20 @@ impl Trends {
     }
 
     fn alarms(&self) -> Vec<Alarm> {
-        match (self.samples.front(), self.samples.back()) {
-            (Some(first), Some(last)) if self.samples.len() >= SAMPLES_MIN => between(first, last),
-            _ => Vec::new(),
+        let Some((first, last)) = self.samples.front().zip(self.samples.back()) else {
+            return Vec::new();
+        };
+        let mut alarms =
+            if self.samples.len() >= SAMPLES_MIN { between(first, last) } else { Vec::new() };
+
+        // Old writes say more than stale ones, and a node's start does not cause them.
+        let before =
+            if self.samples.len() < SAMPLES_MAX { Ratio::default() } else { first.old_writes };
+        if let Some(alarm) = old_writes(before, last.old_writes) {
+            alarms.retain(|other| other.name != alarm.name);
+            alarms.push(alarm);
         }
+        alarms
     }
 }
 
@@ -125,6 +146,10 @@ fn sample(app: &App) -> Sample {
         slow_requests,
         refused_requests: Ratio { part: refused, whole: slow_requests.whole },
         stale_writes: stale_writes(&app.metrics),
+        old_writes: Ratio {
+            part: app.metrics.old_writes.total(),
+            whole: app.metrics.timed_writes.total(),
+        },
         exhausted: Ratio { part: totals.exhausted, whole: requested },
         withheld: Ratio { part: totals.withheld, whole: requested },
         old_signed_prekeys: Ratio::above(
@@ -141,6 +166,17 @@ fn stale_writes(metrics: &Metrics) -> Ratio {
     let refused = metrics.problems(|code| matches!(code, Code::ClockSkew | Code::StaleWrite));
     let superseded = metrics.superseded_publishes.total();
     Ratio { part: refused + superseded, whole: metrics.timed_writes.total() }
+}
+
+/// Writes from a clock that is behind succeed until a restore, which refuses them all.
+fn old_writes(before: Ratio, now: Ratio) -> Option<Alarm> {
+    let percent = now.percent_of_at_least(OLD_WRITES_MIN, before, 1)?;
+    let detail = format!(
+        "{percent} % of its writes have a time that is more than {} minutes behind. A backend's clock is behind, or \
+         a retry queue is draining",
+        OLD_WRITE_AGE.as_secs() / 60
+    );
+    Some(AlarmKind::StaleWrites.alarm("gets writes with old times", detail))
 }
 
 /// Returns the alarms for what has happened between two samples.
@@ -177,8 +213,8 @@ fn between(first: &Sample, last: &Sample) -> Vec<Alarm> {
     }
     if let Some(percent) = last.stale_writes.percent_since(first.stale_writes, 5) {
         let detail = format!(
-            "{percent} % of its writes are refused or left out in part because of their time. A backend may have a \
-             wrong clock, or send old requests"
+            "{percent} % of its writes are refused because of their time. The clocks of a backend's instances \
+             may differ, or it sends old requests"
         );
         alarms.push(
             AlarmKind::StaleWrites.alarm("gets many writes with a wrong or old time", detail),
@@ -221,6 +257,7 @@ mod tests {
             slow_requests: share,
             refused_requests: share,
             stale_writes: share,
+            old_writes: Ratio::default(),
             elections_won: share.part / 100,
             replicas: 1,
         }
@@ -248,6 +285,16 @@ mod tests {
             let mut trends = Trends::default();
             (0..=15).for_each(|minute| trends.add(after(minute, part, whole)));
             assert_eq!(names(&trends), [""; 0], "{part} of {whole}");
+        }
+    }
+
+    #[test]
+    fn a_few_old_writes_are_an_alarm_within_a_minute() {
+        for (part, whole, expected) in [(3, 3, &["stale_writes"][..]), (2, 2, &[]), (9, 1000, &[])]
+        {
+            let mut trends = Trends::default();
+            trends.add(Sample { old_writes: Ratio { part, whole }, ..Sample::default() });
+            assert_eq!(names(&trends), expected, "{part} of {whole}");
         }
     }
 

@@ -20,10 +20,12 @@ use std::{
     time::Duration,
 };
 
+use axum::http::Uri;
 use oncekey_api::{Code, Problem, bundle::Route, problem::Extensions};
-use oncekey_raft::{Committed, Node, environment::throttle::Throttle};
+use oncekey_raft::{Committed, Node, SubmitError, environment::throttle::Throttle};
 use oncekey_state_machine::{
-    command::{Command, Policy},
+    ClusterVersion,
+    command::{Command, Credentials, Policy},
     outcome::Outcome,
     query::{Query, QueryResult},
 };
@@ -43,7 +45,10 @@ use crate::{
     },
     auth::{AccessKeys, Authenticator, RequiredAuth},
     config::{Config, Http, Tlog},
-    http::reply::{Routed, internal, unanswered},
+    http::{
+        query::Consistency,
+        reply::{Routed, internal, no_time, unanswered},
+    },
     limits::{
         fair_limit::FairLimit,
         rate_limit::{Budgets, RateLimit},
@@ -69,6 +74,10 @@ const BODY_SHARE_BYTES: usize = 32 * 1024;
 
 /// Time for a replica on another node to answer when there is no quorum.
 const NEARBY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// An older write has waited in a queue, or comes from a clock that is behind. No call of our
+/// libraries retries for longer.
+pub(crate) const OLD_WRITE_AGE: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct App {
     pub(crate) node: Node,
@@ -125,6 +134,14 @@ pub(crate) struct App {
     awaits_restore: bool,
     shutting_down: AtomicBool,
     streams_end: watch::Sender<bool>,
+}
+
+/// The answer to a query, which may be stale.
+pub(crate) struct Read {
+    pub(crate) route: Route,
+    pub(crate) answer: QueryResult,
+    /// Set if a replica has answered without a quorum.
+    pub(crate) as_of: Option<TimestampMs>,
 }
 
 /// Since when, and why, publishing the transparency log is behind.
@@ -220,11 +237,22 @@ impl App {
         Err(Problem::new(Code::NotReady, why))
     }
 
-    /// Counts a write, and refuses its `time` if it cannot be that of a right clock.
-    pub(crate) fn check_write_time(&self, time: TimestampMs) -> Result<(), Problem> {
+    /// Counts a write, and refuses its `time` if it cannot be that of a right clock. `signed_by` are
+    /// its credentials, if a device may have signed it.
+    pub(crate) fn check_write_time(
+        &self,
+        time: TimestampMs,
+        signed_by: Option<&Credentials>,
+    ) -> Result<(), Problem> {
+        let now = self.time()?;
         self.metrics.timed_writes.increment();
 
-        let now = self.now();
+        // A device that signs takes its time from us, and resends a write after days offline.
+        let is_signed = signed_by.is_some_and(|by| by.signer.is_some());
+        if !is_signed && now.since(time) > OLD_WRITE_AGE {
+            self.metrics.old_writes.increment();
+        }
+
         let (distance, direction) = if time.since(now) > limits::WRITE_TIME_AHEAD_MAX {
             (time.since(now), "ahead of")
         } else if now.since(time) > limits::WRITE_TIME_BEHIND_MAX {
@@ -251,8 +279,26 @@ impl App {
         Err(Problem::with(Code::ClockSkew, detail, extensions))
     }
 
+    /// The time of the cluster. It fails while no majority of clocks agrees.
+    pub(crate) fn time(&self) -> Result<TimestampMs, Problem> {
+        self.node.time().ok_or_else(no_time)
+    }
+
+    /// The [time](Self::time), or else that of this machine. It must decide nothing that a client
+    /// relies on.
     pub(crate) fn now(&self) -> TimestampMs {
         self.node.environment().clock.now()
+    }
+
+    /// Whether requests still follow the rules of the first cluster version.
+    pub(crate) fn is_first_version(&self) -> bool {
+        self.node.pinned_version() == ClusterVersion::FIRST
+    }
+
+    /// Which replies a fetch, a diagnosis or the read of a user accepts. Under the first cluster
+    /// version, they need not ask for stale ones.
+    pub(crate) fn consistency(&self, uri: &Uri) -> Consistency {
+        if self.is_first_version() { Consistency::AllowStale } else { Consistency::of(uri) }
     }
 
     /// Returns the time at which a fetch or a lookup stops waiting for a quorum, and falls back to
@@ -288,6 +334,7 @@ impl App {
 
     /// Commits `command` in the shard of its user. A refusal by the state machine is an error, too.
     pub(crate) async fn commit(&self, command: Command) -> Result<Routed<Outcome>, Problem> {
+        self.time()?;
         let user = command.user().cloned().ok_or_else(internal)?;
         let committed = self.node.write(&user, command, self.write_deadline()).await;
         let Committed { outcome, shard, index, leader } =
@@ -304,6 +351,47 @@ impl App {
         let read = self.node.query(query, self.write_deadline()).await;
         let read = read.map_err(|error| unanswered(&error))?;
         Ok(Routed(self.route(read.shard, Some(read.leader), Some(read.index)), read.answer))
+    }
+
+    /// Answers `query` linearizably before the `deadline`, or else from the nearest replica if the
+    /// caller allows that.
+    ///
+    /// A stale replica may not know a user or a key yet. So its answer is used only if it `finds`
+    /// what was asked for, and otherwise the caller learns of the missing quorum.
+    pub(crate) async fn read_or_stale(
+        &self,
+        query: &Query,
+        consistency: Consistency,
+        deadline: Instant,
+        finds: impl Fn(&QueryResult) -> bool,
+    ) -> Result<Read, Problem> {
+        let error = match self.node.query(query, deadline).await {
+            Ok(read) => {
+                let route = self.route(read.shard, Some(read.leader), Some(read.index));
+                return Ok(Read { route, answer: read.answer, as_of: None });
+            }
+            Err(error @ SubmitError::NoQuorum(_)) if consistency == Consistency::AllowStale => {
+                error
+            }
+            Err(error) => return Err(unanswered(&error)),
+        };
+        self.read_stale(query, finds).await?.ok_or_else(|| unanswered(&error))
+    }
+
+    /// Answers `query` from the nearest replica, if that `finds` what was asked for.
+    pub(crate) async fn read_stale(
+        &self,
+        query: &Query,
+        finds: impl Fn(&QueryResult) -> bool,
+    ) -> Result<Option<Read>, Problem> {
+        let read = self.node.query_any_replica(query, self.nearby_deadline()).await;
+        let read = read.map_err(|fault| unanswered(&SubmitError::Fault(fault)))?;
+
+        Ok(read.filter(|read| finds(&read.answer)).map(|read| Read {
+            route: self.route(read.shard, read.leader, None),
+            answer: read.answer,
+            as_of: Some(read.as_of.unwrap_or_default()),
+        }))
     }
 
     /// Runs `check` on uploaded keys, on a worker thread if the upload has many `bytes`.

@@ -9,6 +9,7 @@ use oncekey_types::{NodeId, ShardId};
 use tokio::time::Instant;
 
 use super::{App, condition::NodeCondition};
+use crate::http::reply::NO_TIME;
 
 /// The node is not ready if a replica has more than this many committed entries left to apply.
 const READY_LAG_MAX: u64 = 1000;
@@ -48,6 +49,8 @@ fn condition(app: &App) -> NodeCondition {
         NodeCondition::Ready
     } else if is_cut_off(app) {
         degraded("the node does not reach most nodes of its cluster")
+    } else if app.node.time().is_none() {
+        degraded(NO_TIME)
     } else if has_hanging_disk(&status) {
         degraded("the disk of the node hangs")
     } else {
@@ -90,6 +93,9 @@ pub(crate) fn why_not_ready(app: &App) -> Vec<String> {
     let status = app.node.status();
     reasons.extend(cluster_problems(&status));
     reasons.extend(unhealthy_leaders(app, &status));
+    if app.node.time().is_none() {
+        reasons.push(format!("{NO_TIME}; start the nodes that are down, and set the wrong clocks"));
+    }
     reasons.extend(app.check_restored().err().map(|problem| problem.detail));
     reasons
 }

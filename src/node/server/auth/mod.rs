@@ -32,7 +32,7 @@ pub(crate) use self::{
     permission::{
         Access, AccountPermission, Action, Actor, Authenticated, DevicePermission,
         DiagnosePermission, ErasePermission, KeysPermission, RemovePermission, ReportPermission,
-        StoredRegistration,
+        StoredRegistration, TokenDevice,
     },
     screening::Screened,
 };

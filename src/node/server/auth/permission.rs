@@ -183,6 +183,10 @@ impl Actor {
     }
 }
 
+/// The device that the token of a fetch names.
+#[derive(Clone)]
+pub(crate) struct TokenDevice(pub(crate) DeviceId);
+
 /// Allows a request to fetch bundles and read users as `user`.
 pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
     // This cannot fail, because a caller's id may be as long as a user's.

@@ -40,7 +40,7 @@ use crate::{
         auth::{self, DeviceAuth},
         host,
     },
-    http::reply::unknown_device,
+    http::reply::{no_time, unknown_device},
     keys::check::authentication_key,
     limits::{
         addresses::ClientAddress,
@@ -100,6 +100,8 @@ impl Verifier {
         action: Action,
         client: &ClientAddress,
     ) -> Result<(Authenticated, Option<RequestBudgets>), Problem> {
+        self.node.time().ok_or_else(no_time)?;
+
         // A malformed or expired signature is refused without reading the device's registration, so
         // no budget needs to be charged.
         let Ok(signed) = self.parse_signature(head) else {
@@ -140,6 +142,11 @@ impl Verifier {
         head: &'a mut Parts,
         action: Action,
     ) -> BoxFuture<'a, Result<Authenticated, Problem>> {
+        // Tokens and signatures expire.
+        if self.node.time().is_none() {
+            return std::future::ready(Err(no_time())).boxed();
+        }
+
         // Each action boxes its own future, so that a fetch does not allocate as much as the
         // largest action needs.
         match action {
@@ -174,6 +181,9 @@ impl Verifier {
 
         let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
         head.extensions.insert(caller_of(user)?);
+        if let Some(device) = identity.device {
+            head.extensions.insert(super::TokenDevice(device));
+        }
 
         let now = self.node.environment().clock.now().to_seconds();
         let token_left = Some(Duration::from_secs(identity.valid_until.0.saturating_sub(now.0)));

@@ -226,8 +226,8 @@ settings! {
         /// Time after which an idle connection is closed. Keep it above the idle timeouts of
         /// proxies and clients, or they send requests on connections that are being closed.
         idle_timeout_ms: u64 = 130_000,
-        /// How long a fetch or lookup waits for a quorum. After this time, a replica answers
-        /// without one-time prekeys. The node adds six round trips to the farthest node.
+        /// How long a fetch or lookup waits for a quorum. After this time it fails or, with
+        /// `allow=stale`, a replica answers. The node adds six round trips to the farthest node.
         fetch_timeout_ms: u64 = 2000,
         /// How long a write or a linearizable read waits for a quorum. The node adds six round
         /// trips to the farthest node.

@@ -95,7 +95,7 @@ pub(crate) async fn record(
     JsonBody(Completed { backup }): JsonBody<Completed>,
 ) -> Result<StatusCode, Rejection> {
     tracing::info!(%backup, "backup completed");
-    let change = MembershipChange::RecordBackup { at: app.now() };
+    let change = MembershipChange::RecordBackup { at: app.time()? };
     app.node.change_membership(change, app.write_deadline()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,9 +1,10 @@
 //! The handlers that fetch prekey bundles.
 //!
 //! A fetch removes one-time prekeys from their pools, so it is a write: the user's shard commits it
-//! through Raft. If the shard has no quorum, the handler falls back to reading a single replica. It
-//! then returns bundles without one-time prekeys, because a replica alone cannot make sure that
-//! nobody else gets the same key. The sender can still start a session with such a bundle.
+//! through Raft. If the shard has no quorum and the caller allows a stale reply, the handler falls
+//! back to reading a single replica. It then returns bundles without one-time prekeys, because a
+//! replica alone cannot make sure that nobody else gets the same key. The sender can still start a
+//! session with such a bundle, but its device may have been removed.
 //!
 //! The fallback leaves no idempotency record, and the command that timed out may have been
 //! committed after all. So a retry with the same idempotency key may return a one-time prekey
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use axum::{
     Extension,
     extract::State,
+    http::Uri,
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::join_all;
@@ -22,20 +24,21 @@ use oncekey_api::{
     bundle::{Fetch, FetchMany, Fetched, Route, UserOutcome, UserResult},
     convert,
 };
-use oncekey_raft::{Committed, SubmitError};
+use oncekey_raft::Committed;
 use oncekey_state_machine::{
     codec,
     command::{self, Caller},
-    outcome::Outcome,
+    outcome::{DeviceView, Outcome},
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, IdempotencyKey, PreKeyKind, limits};
+use oncekey_types::{DeviceId, PreKeyKind, limits};
 
-use super::many;
+use super::{many, sender::Sender};
 use crate::{
-    app::{App, json_body::JsonBody},
+    app::{App, Read, json_body::JsonBody},
     http::{
-        extract::{Idempotency, Params},
+        extract::Params,
+        query::Consistency,
         reply::{Rejection, internal, json_response, over_limit, unanswered, with_route},
     },
     limits::rate_limit::RequestBudgets,
@@ -45,12 +48,11 @@ use crate::{
 pub(crate) async fn fetch(
     State(app): State<Arc<App>>,
     params: Params,
-    Extension(caller): Extension<Caller>,
-    Idempotency(idempotency_key): Idempotency,
+    uri: Uri,
+    Sender { caller, idempotency_key }: Sender,
     JsonBody(body): JsonBody<Fetch>,
 ) -> Result<Response, Rejection> {
     let user = params.get("user")?;
-    check_idempotency_key(&caller, &idempotency_key)?;
     check_devices(body.devices.as_deref(), "/devices")?;
 
     let fetch = command::Fetch {
@@ -62,7 +64,7 @@ pub(crate) async fn fetch(
         is_one_of_many: false,
         require_one_time_prekey: body.require_opk,
     };
-    let (route, outcome) = fetch_user(&app, fetch).await;
+    let (route, outcome) = fetch_user(&app, fetch, app.consistency(&uri)).await;
 
     // The size of the bundles decides whether they are encoded here or on a worker thread.
     let bytes = outcome.as_ref().map_or(0, codec::size);
@@ -76,15 +78,16 @@ pub(crate) async fn fetch(
 /// fail for others.
 pub(crate) async fn fetch_many(
     State(app): State<Arc<App>>,
-    Extension(caller): Extension<Caller>,
     Extension(budgets): Extension<RequestBudgets>,
-    Idempotency(idempotency_key): Idempotency,
+    uri: Uri,
+    Sender { caller, idempotency_key }: Sender,
     JsonBody(body): JsonBody<FetchMany>,
 ) -> Result<Response, Rejection> {
     check_users(&body)?;
     let kinds = sorted_kinds(body.kinds)?;
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
 
+    let consistency = app.consistency(&uri);
     let fetches = body.users.into_iter().map(async |wanted| {
         let fetch = command::Fetch {
             idempotency_key: idempotency_key.clone(),
@@ -95,7 +98,7 @@ pub(crate) async fn fetch_many(
             caller: caller.clone(),
             require_one_time_prekey: body.require_opk,
         };
-        let (route, outcome) = fetch_user(&app, fetch).await;
+        let (route, outcome) = fetch_user(&app, fetch, consistency).await;
 
         let outcome = match outcome {
             Ok(fetched) => UserOutcome::Fetched(fetched),
@@ -136,18 +139,28 @@ fn encode_many(results: Vec<UserResult>, max_bytes: usize) -> serde_json::Result
 
 /// Fetches the bundles of one user, and counts the result in the metrics. The route is returned
 /// even if the fetch fails, because error responses also tell the client which shard was asked.
-async fn fetch_user(app: &App, fetch: command::Fetch) -> (Route, Result<Fetched, Problem>) {
-    let deadline = app.fetch_deadline();
-    let (route, outcome) = match app.node.fetch(fetch.clone(), deadline).await {
+async fn fetch_user(
+    app: &App,
+    fetch: command::Fetch,
+    consistency: Consistency,
+) -> (Route, Result<Fetched, Problem>) {
+    let committed = match app.time() {
+        Ok(_) => app
+            .node
+            .fetch(fetch.clone(), app.fetch_deadline())
+            .await
+            .map_err(|error| unanswered(&error)),
+        Err(no_time) => Err(no_time),
+    };
+
+    let allows_stale = consistency == Consistency::AllowStale && !fetch.require_one_time_prekey;
+    let (route, outcome) = match committed {
         Ok(committed) => from_commit(app, fetch, committed),
-        Err(error @ SubmitError::NoQuorum { .. }) => {
+        Err(problem) if allows_stale && matches!(problem.code, Code::NoQuorum | Code::NotReady) => {
             // The fallback is rare. Without the box, it would enlarge the future of every fetch.
-            Box::pin(from_replica(app, fetch, &error)).await
+            Box::pin(from_replica(app, fetch, problem)).await
         }
-        Err(error) => {
-            let route = app.route(app.node.shard_of(&fetch.user), None, None);
-            (route, Err(unanswered(&error)))
-        }
+        Err(problem) => (app.route(app.node.shard_of(&fetch.user), None, None), Err(problem)),
     };
 
     let fetches = &app.metrics.fetches;
@@ -186,67 +199,47 @@ fn from_commit(
     (app.route(shard, Some(leader), Some(index)), outcome)
 }
 
-/// Makes bundles without one-time prekeys from the nearest replica, after the commit has failed
-/// with `error`.
+/// Makes bundles without one-time prekeys from the nearest replica, after the fetch has failed with
+/// `problem`.
 ///
-/// The replica may be stale, so it cannot prove that a user is unknown or that an access key is
-/// wrong. In those cases, and if the caller requires a one-time prekey, the client gets `error` and
-/// can retry.
+/// The replica may be stale, so it cannot prove that a user is unknown, that all devices have
+/// expired or that an access key is wrong. In those cases the client gets `problem` and can retry.
 async fn from_replica(
     app: &App,
     fetch: command::Fetch,
-    error: &SubmitError,
+    problem: Problem,
 ) -> (Route, Result<Fetched, Problem>) {
-    let no_leader = app.route(app.node.shard_of(&fetch.user), None, None);
-    if fetch.require_one_time_prekey {
-        return (no_leader, Err(unanswered(error)));
-    }
-
     let command::Fetch { user, devices, kinds, caller, .. } = fetch;
-    let query = Query::Peek { user: user.clone(), devices };
-    let read = match app.node.query_any_replica(&query, app.nearby_deadline()).await {
-        Ok(Some(read)) => read,
-        Ok(None) => return (no_leader, Err(unanswered(error))),
-        Err(fault) => return (no_leader, Err(unanswered(&SubmitError::Fault(fault)))),
-    };
-
-    let now = app.now().to_seconds();
-    let as_of = read.as_of.unwrap_or_default();
-    let mut peeked = if let QueryResult::Peek(peeked) = read.answer { peeked } else { None };
+    // Without a time nothing counts as expired, which a stale reply does not promise anyway.
+    let now = app.node.time().unwrap_or_default().to_seconds();
+    let is_active = |device: &DeviceView| !app.policy.has_expired(device.last_active, now);
 
     // Check the access key against the state that we answer from. Admission has checked it too, but
     // before the body arrived and perhaps on another replica, so the user may have rotated it
     // since.
-    if let Caller::Anonymous(presented) = caller {
-        peeked = peeked.filter(|peeked| peeked.access_key == Some(presented));
-    }
+    let finds = |answer: &QueryResult| {
+        let QueryResult::Peek(Some(peeked)) = answer else { return false };
+        let is_allowed = match caller {
+            Caller::Anonymous(presented) => peeked.access_key == Some(presented),
+            Caller::Identified(_) | Caller::Backend(_) => true,
+        };
+        is_allowed && peeked.devices.iter().any(is_active)
+    };
 
-    // Leave out expired devices. If no device remains, we do not report the user as unknown,
-    // because the replica may have missed a registration or a device's latest activity.
-    if let Some(peeked) = &mut peeked {
-        peeked.devices.retain(|device| !app.policy.has_expired(device.last_active, now));
+    match app.read_stale(&Query::Peek { user: user.clone(), devices }, finds).await {
+        Ok(Some(Read {
+            route,
+            answer: QueryResult::Peek(Some(mut peeked)),
+            as_of: Some(as_of),
+        })) => {
+            peeked.devices.retain(is_active);
+            (route, Ok(convert::peeked(user, &kinds, peeked, as_of, now)))
+        }
+        failed => {
+            let route = app.route(app.node.shard_of(&user), None, None);
+            (route, Err(failed.err().unwrap_or(problem)))
+        }
     }
-    let peeked =
-        peeked.filter(|peeked| !peeked.devices.is_empty()).ok_or_else(|| unanswered(error));
-
-    let fetched = peeked.map(|peeked| convert::peeked(user, &kinds, peeked, as_of, now));
-    (app.route(read.shard, read.leader, None), fetched)
-}
-
-/// Refuses an anonymous fetch whose idempotency key is too short to be unique.
-///
-/// All holders of an access key count as the same caller. If two of them chose the same idempotency
-/// key, the second fetch would count as a retry, and get the same one-time prekeys as the first.
-fn check_idempotency_key(caller: &Caller, key: &IdempotencyKey) -> Result<(), Problem> {
-    const MIN: usize = limits::ANONYMOUS_IDEMPOTENCY_KEY_MIN_BYTES;
-    if matches!(caller, Caller::Anonymous(_)) && key.as_str().len() < MIN {
-        let detail = format!(
-            "with an access key, the Idempotency-Key must be random and have at least {MIN} characters, or two \
-             senders could get the same prekey; use 16 random bytes in base64url, or a random UUID"
-        );
-        return Err(Problem::new(Code::IdempotencyKeyTooShort, detail));
-    }
-    Ok(())
 }
 
 fn check_users(body: &FetchMany) -> Result<(), Problem> {

@@ -18,7 +18,7 @@ use crate::{
     app::{App, json_body::JsonBody},
     auth::{DevicePermission, RemovePermission},
     http::{
-        extract,
+        query,
         reply::{Rejection, Routed, internal, with_route},
     },
 };
@@ -28,9 +28,9 @@ pub(crate) async fn put_access_key(
     Extension(permission): Extension<DevicePermission>,
     JsonBody(key): JsonBody<HashedAccessKey>,
 ) -> Result<Response, Rejection> {
-    app.check_write_time(key.time)?;
-
     let by = permission.credentials();
+    app.check_write_time(key.time, Some(&by))?;
+
     let DevicePermission { user, device, .. } = permission;
     let command = Command::PutAccessKey(PutAccessKey { user, device, key, by });
     let Routed(route, outcome) = app.commit(command).await?;
@@ -44,8 +44,8 @@ pub(crate) async fn remove(
     Extension(RemovePermission { user, device, by }): Extension<RemovePermission>,
     uri: Uri,
 ) -> Result<Response, Rejection> {
-    let time = extract::removal_time(&uri)?;
-    app.check_write_time(time)?;
+    let time = query::removal_time(&uri)?;
+    app.check_write_time(time, Some(&by))?;
 
     let command = Command::RemoveDevice(RemoveDevice { user, device, time, by });
     let Routed(route, outcome) = app.commit(command).await?;

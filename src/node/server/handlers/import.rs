@@ -47,7 +47,7 @@ pub(crate) async fn dry_run(
     JsonBody(given): JsonBody<import::Device>,
 ) -> Result<Json<Imported>, Rejection> {
     let publish = check(&app, given).await?;
-    let dry_run = DryRun { wall: app.now(), policy: app.policy, publish };
+    let dry_run = DryRun { wall: app.time()?, policy: app.policy, publish };
     let Routed(_, answer) = app.read(&Query::DryRun(dry_run.into())).await?;
     let QueryResult::DryRun(outcome) = answer else { return Err(internal().into()) };
     reply(outcome)
@@ -73,7 +73,7 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
     };
     app.metrics.signatures.add(Work::of(&body).signatures as u64);
 
-    let now = app.now().to_seconds();
+    let now = app.time()?.to_seconds();
     let check = move || {
         let author = Author { user, device, signed_by: None };
         let mode = PublishMode::Import { digest: digest(&body)? };

@@ -15,10 +15,11 @@ use oncekey_state_machine::{
 };
 
 use crate::{
-    app::App,
+    app::{App, Read},
     auth::{KeysPermission, StoredRegistration},
     http::{
-        extract::{buffered, listing, parse_json},
+        extract::{buffered, parse_json},
+        query::{Consistency, listing},
         reply::{Rejection, Routed, at, internal, unknown_device},
     },
     keys::publish::{self, Author, Work},
@@ -49,7 +50,7 @@ pub(crate) async fn publish(
     let user = permission.user.clone();
     let device = permission.device;
     let signed_by = app.authenticator.publisher(permission, &head, &body).await?;
-    app.check_write_time(body.time)?;
+    app.check_write_time(body.time, signed_by.as_ref())?;
 
     let author = Author { user, device, signed_by };
     let attempt = async { commit(&app, check(&app, &budgets, author, body, bytes).await?).await };
@@ -141,16 +142,25 @@ fn explain(mut problem: Problem) -> Problem {
     problem
 }
 
-/// Returns how many one-time prekeys a device has left, from a linearizable read.
+/// Returns how many one-time prekeys a device has left.
 pub(crate) async fn count(
     State(app): Shared,
     Extension(KeysPermission { user, device, is_by_device, .. }): Extension<KeysPermission>,
     uri: Uri,
 ) -> Result<Routed<keys::KeyCounts>, Rejection> {
-    let now = app.now();
+    // The time says which KeyPackages have expired.
+    let now = app.time()?;
+    let consistency = Consistency::of(&uri);
+    let deadline = match consistency {
+        Consistency::Linearizable => app.write_deadline(),
+        Consistency::AllowStale => app.fetch_deadline(),
+    };
+
     let list = listing(&uri)?;
     let query = Query::Summary { user, device, now: now.to_seconds(), list };
-    let Routed(route, answer) = app.read(&query).await?;
+    let finds = |answer: &QueryResult| matches!(answer, QueryResult::Summary(Some(_)));
+    let Read { route, answer, as_of } =
+        app.read_or_stale(&query, consistency, deadline, finds).await?;
 
     let QueryResult::Summary(summary) = answer else { return Err(internal().into()) };
     let mut summary = summary.ok_or_else(|| unknown_device(device))?;
@@ -161,5 +171,5 @@ pub(crate) async fn count(
         summary.account_key_reset = None;
         summary.pools.iter_mut().for_each(|pool| pool.ids = None);
     }
-    Ok(Routed(route, convert::key_counts(summary, app.low_watermark, now)))
+    Ok(Routed(route, convert::key_counts(summary, as_of, app.low_watermark, now)))
 }

@@ -23,6 +23,7 @@ mod many;
 pub(crate) mod metrics;
 pub(crate) mod reports;
 pub(crate) mod restore;
+mod sender;
 pub(crate) mod status_page;
 pub(crate) mod tlog;
 pub(crate) mod users;

@@ -66,7 +66,7 @@ pub(crate) async fn begin(
     }
 
     if begun.is_none() {
-        check_epoch_time(epoch, app.now())?;
+        check_epoch_time(epoch, app.time()?)?;
     }
 
     tracing::info!(%backup, %epoch, "restore started");

@@ -5,7 +5,7 @@ use std::{fmt::Display, pin::pin, sync::Arc};
 use axum::{
     Extension,
     extract::State,
-    http::{StatusCode, request::Parts},
+    http::{StatusCode, Uri, request::Parts},
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::{Either, join_all, select};
@@ -13,41 +13,41 @@ use oncekey_api::{
     Code, Problem, convert, header,
     user::{self, ReadOutcome, ReadResult},
 };
-use oncekey_raft::{LocalRead, SubmitError};
 use oncekey_state_machine::{
-    codec,
+    ClusterVersion, codec,
     command::{self, Caller, Command, Credentials, Erase, PutDeviceList, Signer, Token},
     outcome::{Outcome, Refusal, TlogProof},
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::label_of;
-use oncekey_types::{AccessKeyHash, UserId, key::DeviceList, limits};
+use oncekey_types::{AccessKeyHash, IdempotencyKey, TimestampMs, UserId, key::DeviceList, limits};
 use tokio::time::timeout_at;
 
 use super::{diagnosis, many};
 use crate::{
-    app::{App, json_body::JsonBody},
+    app::{App, Read, json_body::JsonBody},
     auth::{AccountPermission, ErasePermission},
     http::{
         extract::{self, Params},
+        query::{Consistency, ErasureQuery},
         reply::{Rejection, Routed, internal, json_response, with_route},
     },
     keys::check,
     limits::rate_limit::RequestBudgets,
 };
 
-/// Returns a user's devices and device list. Without a quorum, they come from a replica, and the
-/// response says how old they are.
+/// Returns a user's devices and device list.
 pub(crate) async fn user(
     State(app): State<Arc<App>>,
     params: Params,
+    uri: Uri,
     Extension(caller): Extension<Caller>,
 ) -> Result<Routed<user::User>, Rejection> {
     let access_key = match caller {
         Caller::Identified(_) | Caller::Backend(_) => None,
         Caller::Anonymous(hash) => Some(hash),
     };
-    read(&app, &params.get("user")?, access_key).await
+    read(&app, &params.get("user")?, access_key, app.consistency(&uri)).await
 }
 
 /// Returns the devices and device lists of several users. Each is read on its own, perhaps in
@@ -55,13 +55,15 @@ pub(crate) async fn user(
 pub(crate) async fn users(
     State(app): State<Arc<App>>,
     Extension(budgets): Extension<RequestBudgets>,
+    uri: Uri,
     JsonBody(body): JsonBody<user::ReadUsers>,
 ) -> Result<Response, Rejection> {
     many::check_users(body.users.iter(), "")?;
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
 
+    let consistency = app.consistency(&uri);
     let reads = body.users.into_iter().map(async |user| {
-        let outcome = match read(&app, &user, None).await {
+        let outcome = match read(&app, &user, None, consistency).await {
             Ok(Routed(_, found)) => ReadOutcome::Found(Box::new(found)),
             Err(Rejection(problem)) => {
                 // The request as a whole succeeds, so admission will not count this failure.
@@ -100,6 +102,7 @@ async fn read(
     app: &App,
     user: &UserId,
     access_key: Option<AccessKeyHash>,
+    consistency: Consistency,
 ) -> Result<Routed<user::User>, Rejection> {
     let query = Query::User { user: user.clone() };
     let has_wrong_key = |answer: &QueryResult| match answer {
@@ -109,13 +112,15 @@ async fn read(
 
     // A sender needs both this read and a fetch for a first message. The read uses the fetch's
     // deadline, so that without a quorum both fall back to a replica after the same time.
-    let read = app.node.query(&query, app.fetch_deadline());
+    let finds =
+        |answer: &QueryResult| !matches!(answer, QueryResult::User(None)) && !has_wrong_key(answer);
+    let read = app.read_or_stale(&query, consistency, app.fetch_deadline(), finds);
     let proof = proof(app, user);
 
     // Read the user and the proof concurrently. The log may be in another shard, which may be down.
     // So once the user is read, we wait only briefly for the proof, and then go without.
     let (read, proof) = match select(pin!(read), pin!(proof)).await {
-        Either::Left((read @ Err(_), _)) => (read, None),
+        Either::Left((read @ (Err(_) | Ok(Read { as_of: Some(_), .. })), _)) => (read, None),
         Either::Left((read, proof)) => {
             let deadline = app.nearby_deadline() + app.node.round_trip();
             (read, timeout_at(deadline, proof).await.unwrap_or_else(|late| no_proof(app, late)))
@@ -123,25 +128,7 @@ async fn read(
         Either::Right((proof, read)) => (read.await, proof),
     };
 
-    // Without a quorum, fall back to the nearest replica.
-    let (route, answer, as_of) = match read {
-        Ok(read) => (app.route(read.shard, Some(read.leader), Some(read.index)), read.answer, None),
-        Err(error @ SubmitError::NoQuorum { .. }) => {
-            let read = app.node.query_any_replica(&query, app.nearby_deadline()).await;
-            // A stale replica may not know the user or the access key yet. In that case we report
-            // the missing quorum, and not an unknown user or a wrong key.
-            let knows = |read: &LocalRead| {
-                !matches!(read.answer, QueryResult::User(None)) && !has_wrong_key(&read.answer)
-            };
-            let Some(read) = read.map_err(SubmitError::Fault)?.filter(knows) else {
-                return Err(error.into());
-            };
-            let as_of = Some(read.as_of.unwrap_or_default());
-            (app.route(read.shard, read.leader, None), read.answer, as_of)
-        }
-        Err(error) => return Err(error.into()),
-    };
-
+    let Read { route, answer, as_of } = read?;
     if has_wrong_key(&answer) {
         return Err(Refusal::WrongAccessKey.into());
     }
@@ -218,14 +205,41 @@ pub(crate) async fn erase(
     Extension(ErasePermission { user, token }): Extension<ErasePermission>,
     head: Parts,
 ) -> Result<Response, Rejection> {
-    if head.uri.query() == Some(user::REFUSE_UNKNOWN) {
+    let ErasureQuery { time, refuses_unknown } = ErasureQuery::of(&head.uri)?;
+    let key = extract::idempotency_key(&head)?;
+    match time {
+        Some(time) => app.check_write_time(time, None)?,
+        None if key.is_some() || app.is_first_version() => {}
+        None => {
+            let detail = "a retry of this request could erase the name's next owner; send \
+                          ?erasure_time=…, the Unix time in milliseconds at which you took the \
+                          request, or a random Idempotency-Key";
+            return Err(Problem::new(Code::IdempotencyKeyMissing, detail).into());
+        }
+    }
+    if refuses_unknown {
         diagnosis::check_has_had_user(&app, &user).await?;
     }
 
-    let idempotency_key = extract::idempotency_key_or_random(head)?;
-    let command = Command::Erase(Erase { user, idempotency_key, by: token });
+    // Until the cluster version that has the time is active, the time serves as the key.
+    let command = match time {
+        Some(time) if app.node.active_version() >= ClusterVersion::SECOND => {
+            Command::EraseAt(Erase { user, idempotency_key: key_or(key, None)?, by: token }, time)
+        }
+        time => Command::Erase(Erase { user, idempotency_key: key_or(key, time)?, by: token }),
+    };
     let Routed(route, outcome) = app.commit(command).await?;
     let Outcome::Erased { next_installation } = outcome else { return Err(internal().into()) };
     let headers = [(header::NEXT_INSTALLATION, next_installation.0)];
     Ok(with_route(&route, (StatusCode::NO_CONTENT, headers).into_response()))
+}
+
+/// Returns the `key` of an erasure, or else one that is made of its `time` or is random. Every
+/// erasure needs a key, because the node itself retries a command whose outcome is unknown.
+fn key_or(
+    key: Option<IdempotencyKey>,
+    time: Option<TimestampMs>,
+) -> Result<IdempotencyKey, Problem> {
+    let number = time.map_or_else(rand::random, |time| time.0);
+    key.map_or_else(|| IdempotencyKey::new(number.to_string()).map_err(|_| internal()), Ok)
 }

@@ -5,17 +5,12 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 use axum::{
     body::{Body, Bytes, HttpBody as _, to_bytes},
     extract::{FromRequestParts, RawPathParams},
-    http::{HeaderMap, HeaderName, Uri, header, request::Parts},
+    http::{HeaderMap, HeaderName, header, request::Parts},
 };
 use http_body_util::BodyExt as _;
-use oncekey_api::{
-    Code, Problem, header as names,
-    keys::{LIST_IDS, LIST_REUSABLE_KEYS},
-    path,
-    user::REFUSE_UNKNOWN,
-};
-use oncekey_state_machine::{command::OnBehalfOf, query::Listing};
-use oncekey_types::{CallerId, DeviceId, IdempotencyKey, TimestampMs, UserId};
+use oncekey_api::{Code, Problem, header as names, path};
+use oncekey_state_machine::command::OnBehalfOf;
+use oncekey_types::{CallerId, DeviceId, IdempotencyKey};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -79,104 +74,6 @@ fn is_percent_encoded(path: &str) -> bool {
     true
 }
 
-/// The query parameters that an operation takes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum QueryParams {
-    None,
-    /// `time`, of a removal.
-    Time,
-    /// `user` and `device`.
-    Device,
-    /// `list`, of a count.
-    Count,
-    /// `sender`, a user.
-    Sender,
-    /// `unknown=refuse`.
-    Erasure,
-    /// `state=digest`.
-    State,
-    /// Any query is accepted, because probes and metrics collectors may add their own parameters.
-    Any,
-}
-
-impl QueryParams {
-    /// Checks that the query of `uri` has only these parameters. `Device` and `State` are checked
-    /// later, by the code that reads them.
-    pub(crate) fn check(self, uri: &Uri) -> Result<(), Problem> {
-        match self {
-            Self::None if uri.query().is_some_and(|query| !query.is_empty()) => {
-                Err(Problem::new(Code::MalformedQuery, "this path takes no query parameters"))
-            }
-            Self::Time => removal_time(uri).map(drop),
-            Self::Sender => sender(uri).map(drop),
-            Self::Count => listing(uri).map(drop),
-            Self::Erasure => check_optional(uri, REFUSE_UNKNOWN),
-            _ => Ok(()),
-        }
-    }
-}
-
-/// Fails unless the query of `uri` is empty or is the `supported` one.
-fn check_optional(uri: &Uri, supported: &str) -> Result<(), Problem> {
-    if uri.query().is_none_or(|query| query.is_empty() || query == supported) {
-        return Ok(());
-    }
-    Err(Problem::new(Code::MalformedQuery, format!("the only supported query is {supported}")))
-}
-
-/// What a count should list, by its query `list=…`. The items are separated by commas.
-pub(crate) fn listing(uri: &Uri) -> Result<Listing, Problem> {
-    let mut listing = Listing::NOTHING;
-    let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(listing) };
-
-    let malformed = || {
-        let detail = format!("expected ?list= with {LIST_IDS}, {LIST_REUSABLE_KEYS} or both");
-        Problem::new(Code::MalformedQuery, detail)
-    };
-    // Libraries send a list with commas, which they may percent-encode, or repeat the parameter.
-    let items = query.strip_prefix("list=").ok_or_else(malformed)?;
-    let items = items.replace("&list=", ",").replace("%2C", ",").replace("%2c", ",");
-    for item in items.split(',') {
-        match item {
-            LIST_IDS => listing.ids = true,
-            LIST_REUSABLE_KEYS => listing.reusable_keys = true,
-            _ => return Err(malformed()),
-        }
-    }
-    Ok(listing)
-}
-
-/// The user whom the query names, as `sender=…`.
-pub(crate) fn sender(uri: &Uri) -> Result<Option<UserId>, Problem> {
-    let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(None) };
-
-    let malformed = |detail: &str| Problem::new(Code::MalformedQuery, detail);
-    let encoded = query.strip_prefix("sender=").filter(|name| !name.contains('&'));
-    let sender = encoded.and_then(path::user_of_segment);
-    let sender =
-        sender.ok_or_else(|| malformed("expected at most ?sender=…, a percent-encoded user"))?;
-
-    if !is_nfc(sender.as_str()) {
-        return Err(malformed(&format!("invalid sender ({NOT_NFC})")));
-    }
-    Ok(Some(sender))
-}
-
-/// The time of a removal, which its query has as `time=…`.
-pub(crate) fn removal_time(uri: &Uri) -> Result<TimestampMs, Problem> {
-    let time = uri.query().and_then(|query| query.strip_prefix("time=")).and_then(canonical);
-    time.map(TimestampMs).ok_or_else(|| {
-        let detail = "a removal needs ?time=…, the Unix time in milliseconds at which you took the \
-                      request, and nothing else";
-        Problem::new(Code::MalformedQuery, detail)
-    })
-}
-
-/// Parses `text` only if it is in canonical form. For example, `007` is refused.
-fn canonical<T: FromStr + Display>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|value: &T| value.to_string() == text)
-}
-
 /// The value of a header that must not appear twice.
 pub(crate) fn single_header<'a>(
     head: &'a Parts,
@@ -213,36 +110,10 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<OnBehalfOf>, Problem> 
 }
 
 /// The header `Idempotency-Key`, by which a retry is recognized.
-pub(crate) struct Idempotency(pub(crate) IdempotencyKey);
-
-impl<S: Sync> FromRequestParts<S> for Idempotency {
-    type Rejection = Rejection;
-
-    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Rejection> {
-        Ok(Self(idempotency_key(head)?))
-    }
-}
-
-fn idempotency_key(head: &Parts) -> Result<IdempotencyKey, Problem> {
+pub(crate) fn idempotency_key(head: &Parts) -> Result<Option<IdempotencyKey>, Problem> {
     let name = names::IDEMPOTENCY_KEY;
-    let Some(value) = single_header(head, name)? else {
-        let detail = "set a unique Idempotency-Key, and reuse it for retries";
-        return Err(Problem::new(Code::IdempotencyKeyMissing, detail));
-    };
-
     let malformed = |error| Problem::new(Code::MalformedHeader, format!("{name} {error}"));
-    IdempotencyKey::new(value).map_err(malformed)
-}
-
-/// Returns the request's idempotency key, or a random key if it has none.
-///
-/// An erasure needs a key even if its client never retries, because the node itself retries a
-/// command whose outcome is unknown. Without a key, that retry could delete something that was
-/// created after the first attempt.
-pub(crate) fn idempotency_key_or_random(mut head: Parts) -> Result<IdempotencyKey, Problem> {
-    let random = || rand::random::<u64>().into();
-    head.headers.entry(names::IDEMPOTENCY_KEY).or_insert_with(random);
-    idempotency_key(&head)
+    single_header(head, name)?.map(IdempotencyKey::new).transpose().map_err(malformed)
 }
 
 /// Returns the bytes of a body that is already in memory, for example because admission has

@@ -321,6 +321,8 @@ where
         // hyper's timer runs from the previous response to the end of the next request's headers,
         // so it must allow for the idle time too.
         .header_read_timeout(timeouts.idle + timeouts.io)
+        // Clients set their time by `Date`, so it must not come from an unconfirmed clock.
+        .auto_date_header(false)
         .max_header_size(HEAD_MAX_BYTES)
         // By default, buffers grow to 400 KiB.
         .max_buf_size(HEAD_MAX_BYTES)

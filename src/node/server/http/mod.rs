@@ -12,6 +12,7 @@ pub(crate) mod cors;
 pub(crate) mod extract;
 pub(crate) mod listener;
 pub(crate) mod proxy_protocol;
+pub(crate) mod query;
 pub(crate) mod reply;
 mod request_body;
 pub(crate) mod timeouts;

@@ -117,8 +117,7 @@ pub(crate) fn add_epoch(status: EpochStatus, headers: &mut HeaderMap) {
     }
 }
 
-/// Sets `Date` to the cluster's time, against which clients check their clocks. hyper would use
-/// this machine's clock, even if that is known to be wrong.
+/// Sets `Date` to the cluster's time, against which clients check their clocks.
 pub(crate) fn add_date(now: TimestampMs, headers: &mut HeaderMap) {
     let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(now.0));
     if let Ok(value) = HeaderValue::try_from(date) {
@@ -169,8 +168,8 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
     match error {
         SubmitError::NoQuorum { .. } => Problem::new(
             Code::NoQuorum,
-            "no quorum of the shard answered in time; whether a write was carried out is unknown, \
-             and the same request sent again finds out",
+            "no quorum of the shard answered in time, so send the same request to another node; whether \
+             a write was carried out is unknown",
         ),
         SubmitError::Overloaded { .. } => {
             Problem::new(Code::Overloaded, "too many requests wait for the shard")
@@ -190,6 +189,14 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
         _ => internal(),
     }
 }
+
+/// The error of a node that needs the time of the cluster, and has none.
+pub(crate) fn no_time() -> Problem {
+    Problem::new(Code::NotReady, format!("{NO_TIME}; ask another node"))
+}
+
+pub(crate) const NO_TIME: &str =
+    "the node does not know the time, because no majority of the nodes' clocks agrees";
 
 /// The error for a situation that only a bug or a damaged disk can cause.
 pub(crate) fn internal() -> Problem {

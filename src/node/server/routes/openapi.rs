@@ -34,7 +34,7 @@ use utoipa::{
 
 use crate::{
     auth::{Access, RequiredAuth},
-    http::extract::QueryParams,
+    http::query::QueryParams,
     routes::{
         operations::{OPERATIONS, Operation, Reply, Schemas},
         portable,
@@ -43,6 +43,9 @@ use crate::{
 
 const CLIENTS: &str = "clients";
 const OPERATORS: &str = "operators";
+
+const ALLOW_STALE: &str = "\
+Accept the reply of a single replica while there is no quorum. It has `as_of`, and may show devices that were removed.";
 
 const DESCRIPTION: &str = "\
 A backend needs four operations: `publish_keys`, `count_keys`, `fetch` and `remove`. \
@@ -310,19 +313,26 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         .map(|(name, schema)| parameter(name, ParameterIn::Path, Required::True, schema))
         .collect();
 
+    let stale = || fixed_parameter(oncekey_api::path::ALLOW_STALE);
     let (required, query) = match operation.query {
         QueryParams::None | QueryParams::Any => (Required::False, vec![]),
         QueryParams::Device => {
             (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
         }
         QueryParams::Time => (Required::True, vec![("time", TimestampMs::schema())]),
-        QueryParams::Count => (Required::False, vec![("list", listing_schema())]),
+        QueryParams::Count => (Required::False, vec![("list", listing_schema()), stale()]),
+        QueryParams::Stale => (Required::False, vec![stale()]),
         QueryParams::State => (Required::False, vec![fixed_parameter(cluster::WITH_STATE)]),
-        QueryParams::Erasure => (Required::False, vec![fixed_parameter(user::REFUSE_UNKNOWN)]),
-        QueryParams::Sender => (Required::False, vec![("sender", UserId::schema())]),
+        QueryParams::Erasure => {
+            let time = (user::ERASURE_TIME, TimestampMs::schema());
+            (Required::False, vec![time, fixed_parameter(user::REFUSE_UNKNOWN)])
+        }
+        QueryParams::Diagnosis => (Required::False, vec![("sender", UserId::schema()), stale()]),
     };
     for (name, schema) in query {
-        parameters.push(parameter(name, ParameterIn::Query, required.clone(), schema));
+        let mut parameter = parameter(name, ParameterIn::Query, required.clone(), schema);
+        parameter.description = (name == stale().0).then(|| ALLOW_STALE.to_owned());
+        parameters.push(parameter);
     }
 
     if let Some(required) = idempotency_key(operation) {
@@ -344,8 +354,10 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
 
         let name = header::ON_BEHALF_OF_DEVICE;
         let mut device = parameter(name, ParameterIn::Header, Required::False, DeviceId::schema());
-        device.description =
-            Some("The device of that user, which then has its own limits.".to_owned());
+        device.description = Some(
+            "The device of that user, which then has its own limits and idempotency keys."
+                .to_owned(),
+        );
         parameters.push(device);
     }
     parameters

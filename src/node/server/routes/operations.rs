@@ -33,7 +33,7 @@ use crate::{
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users, version,
     },
-    http::extract::QueryParams,
+    http::query::QueryParams,
 };
 
 /// Whether a request gets a line in the log, if it has an [`Actor`](crate::auth::Actor).
@@ -237,25 +237,28 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .summary("Get the devices and the device list of a user. Consumes no prekey.")
         .access(Access::ReadUser)
         .or_anonymous()
+        .query(QueryParams::Stale)
         .replies(Routed(json::<user::User>))
         .problems(&[&[UnknownUser]]),
     operation(Delete, path::USER, "erase", handler!(users::erase))
-        .summary("Erase a user, and free the name. With an Idempotency-Key, a retry does not erase the name's next owner. \
+        .summary("Erase a user, and free the name. Send `erasure_time`, the Unix time in milliseconds at which you took the \
+               request, or an Idempotency-Key, or both, so that a retry does not erase the name's next owner. \
                Store the response header Oncekey-Next-Installation with the name: a restore needs both.")
         .access(Access::Erase)
         .query(QueryParams::Erasure)
         .replies(RoutedEmpty)
-        .problems(&[&[MalformedHeader, UnknownUser, RequestSignatureMissing]]),
+        .problems(&[&[MalformedHeader, IdempotencyKeyMissing, IdempotencyKeyReused, UnknownUser], TIMED_WRITE]),
     operation(Get, path::DIAGNOSIS, "diagnosis", handler!(diagnosis::diagnosis))
         .summary("Diagnose why senders can or cannot reach a user: devices, pools, rate limits and the transparency log. \
                Consumes no prekey.")
         .access(Access::Support)
-        .query(QueryParams::Sender)
+        .query(QueryParams::Diagnosis)
         .replies(Json(json::<diagnosis_types::Diagnosis>))
         .problems(&[&[UnknownUser, NoQuorum]]),
     operation(Post, path::USERS, "users", handler!(users::users))
         .summary("Get the devices and device lists of several users. Consumes no prekey.")
         .access(Access::ReadUser)
+        .query(QueryParams::Stale)
         .body(json::<user::ReadUsers>)
         .replies(Json(json::<user::Users>))
         .problems(&[&[LimitExceeded, ReplyTooLarge]]),
@@ -283,6 +286,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
                available.")
         .access(Access::Fetch)
         .or_anonymous()
+        .query(QueryParams::Stale)
         .body(json::<bundle::Fetch>)
         .replies(Routed(json::<bundle::Fetched>))
         .problems(&[&[
@@ -296,9 +300,10 @@ pub(crate) static OPERATIONS: &[Operation] = &[
     operation(Post, path::BUNDLES, "fetch_many", handler!(bundles::fetch_many))
         .summary("Fetch the prekey bundles of several users. Each user succeeds or fails independently.")
         .access(Access::Fetch)
+        .query(QueryParams::Stale)
         .body(json::<bundle::FetchMany>)
         .replies(Json(json::<bundle::FetchedMany>))
-        .problems(&[&[LimitExceeded, ReplyTooLarge]]),
+        .problems(&[&[LimitExceeded, ReplyTooLarge, IdempotencyKeyTooShort]]),
     operation(Get, path::EVENTS, "events", handler!(events::events))
         .summary("Open a stream of server-sent events that notifies a device of changes.")
         .access(Access::Events)
@@ -322,7 +327,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .problems(&[&[NotFound, NoQuorum]]),
     operation(Get, path::HEALTHZ, "healthz", handler!(admin::healthz))
         .summary("Check whether a load balancer should send clients to this node. With the query `allow=degraded`, a node \
-               that is cut off also passes, although its bundles lack one-time prekeys.")
+               that is cut off also passes, although it serves only requests with `allow=stale`.")
         .access(Access::OpenUnlimited)
         .query(QueryParams::Any)
         .replies(Json(json::<cluster_types::Serving>))

@@ -175,8 +175,6 @@ async fn receive_from_client(
     let responding = pin!(responding.map(Result::into_response));
     let mut response = observe(&app, endpoint, traced, responding).await;
 
-    add_date(app.now(), response.headers_mut());
-
     // A load balancer for TCP chooses a node only for a new connection. So the retry of a failed
     // request needs one, if another node may do better.
     let is_unfit = response.status().is_server_error() && readiness::health(&app).is_degraded();
@@ -214,6 +212,9 @@ async fn observe(
     let cache_control = response.headers_mut().entry(header::CACHE_CONTROL);
     cache_control.or_insert(const { HeaderValue::from_static("no-store") });
     add_epoch(app.node.epoch(), response.headers_mut());
+    if let Some(now) = app.node.time() {
+        add_date(now, response.headers_mut());
+    }
 
     let code = response.extensions().get::<Code>().copied();
     let took = started.elapsed();

@@ -37,6 +37,8 @@ pub(crate) struct Metrics {
     pub(crate) timed_writes: Counter,
     /// Publishes of which a later write had superseded a part.
     pub(crate) superseded_publishes: Counter,
+    /// Unsigned writes whose time is more than a few minutes behind.
+    pub(crate) old_writes: Counter,
     /// What devices report, in the order of [`Reason::ALL`].
     reported: [Counter; Reason::ALL.len()],
     /// When this node last logged that a device reports a rollback.
@@ -106,6 +108,7 @@ impl Metrics {
             signatures: Counter::default(),
             timed_writes: Counter::default(),
             superseded_publishes: Counter::default(),
+            old_writes: Counter::default(),
             reported: Default::default(),
             rollback_logged: Mutex::default(),
             events: Default::default(),

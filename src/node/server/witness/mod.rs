@@ -22,10 +22,11 @@ use axum::{
     Router,
     extract::{Request, State},
     http::{Method, StatusCode, header::CONTENT_TYPE},
+    middleware::map_response,
     response::{IntoResponse as _, Response},
 };
 use oncekey_raft::{
-    environment::{Listener, Network as _, Tcp, throttle::Throttle},
+    environment::{Clock, Listener, Network as _, Tcp, throttle::Throttle},
     metrics::Counter,
 };
 use oncekey_tlog::{Cosigner, Party, witness::AddCheckpoint};
@@ -39,7 +40,7 @@ use self::{
 };
 use crate::{
     config::UnitRate,
-    http::{client, extract::read, listener::HttpListener, timeouts::Timeouts},
+    http::{client, extract::read, listener::HttpListener, reply::add_date, timeouts::Timeouts},
     limits::{
         addresses::ClientAddress,
         connections::Connection,
@@ -115,7 +116,10 @@ impl Witness {
     /// Serves until it is dropped, with at most `connections_max` open connections.
     pub async fn serve(self, connections_max: usize) {
         let listener = HttpListener {
-            router: Router::new().fallback(receive).with_state(self.shared),
+            router: Router::new()
+                .fallback(receive)
+                .layer(map_response(dated))
+                .with_state(self.shared),
             closed: Arc::default(),
             connections_max,
             timeouts: TIMEOUTS,
@@ -154,6 +158,11 @@ async fn receive(State(shared): State<Arc<Shared>>, request: Request) -> Respons
         }
         shared.unauthenticated.wait_for_turn().await;
     }
+    response
+}
+
+async fn dated(mut response: Response) -> Response {
+    add_date(Clock::system().now(), response.headers_mut());
     response
 }
 

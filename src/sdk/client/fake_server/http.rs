@@ -29,7 +29,9 @@ pub(crate) async fn answer(
         _ => Method::Post,
     };
     let body = body.collect().await.unwrap().to_bytes();
-    let mut call = Call::new(method, head.uri.to_string(), body, Credentials::Token);
+    let allows_stale = head.uri.query() == Some(oncekey_api::path::ALLOW_STALE);
+    let path = if allows_stale { head.uri.path().to_owned() } else { head.uri.to_string() };
+    let mut call = Call { allows_stale, ..Call::new(method, path, body, Credentials::Token) };
     call.idempotency_key = key.map(|key| IdempotencyKey::new(key).unwrap());
     if let Some(key) = head.headers.get(header::ACCESS_KEY) {
         let key = AccessKey::from_text(key.to_str().unwrap()).unwrap();

@@ -106,7 +106,7 @@ impl Inner {
 
     pub(super) fn count(&self, owner: &Owner, query: &str) -> Body {
         let summary = self.summary(owner, query.contains(keys::LIST_IDS))?;
-        Ok(json(&convert::key_counts(summary, self.low_watermark, self.now())))
+        Ok(json(&convert::key_counts(summary, None, self.low_watermark, self.now())))
     }
 
     pub(super) fn summary(&self, owner: &Owner, with_ids: bool) -> Result<DeviceSummary, Problem> {

@@ -68,6 +68,8 @@ pub(crate) enum Fault {
     LoseReply,
     /// It is refused.
     Refuse(Problem),
+    /// It times out, and its retry is refused.
+    RefuseRetry(Problem),
 }
 
 /// One node, with the lies that it sends. All nodes of a cluster share their state.
@@ -285,6 +287,11 @@ impl Inner {
         let takes_access_key = matches!(parts[..], ["users", _] | ["users", _, "bundles"]);
         assert!(takes_access_key || !matches!(call.credentials, Credentials::AccessKey(_)));
 
+        let reads = matches!(parts[..], ["bundles"] | ["users", _] | ["users", _, "bundles"]);
+        if self.as_of.is_some() && reads && !call.allows_stale {
+            return Err(Problem::new(Code::NoQuorum, "no quorum"));
+        }
+
         match (call.method, &parts[..]) {
             (Method::Get, ["healthz"]) => Ok(Vec::new()),
             (Method::Post, ["reports"]) => {
@@ -381,7 +388,8 @@ impl Inner {
             Policy { per_caller: unlimited, account_key_reset_wait_ms, ..Policy::default() };
         let time = self.now();
         let commands = vec![command];
-        let batch = Batch { time, wall: time, policy, version: Default::default(), commands };
+        let version = oncekey_state_machine::ClusterVersion::SUPPORTED;
+        let batch = Batch { time, wall: time, policy, version, commands };
 
         let mut applied =
             oncekey_state_machine::apply(&self.state, LogIndex(self.index), &batch).unwrap();

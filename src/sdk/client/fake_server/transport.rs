@@ -14,12 +14,20 @@ impl FakeServer {
         std::mem::take(&mut self.0.lock().calls)
     }
 
-    /// Makes one attempt at `call`, with the next queued fault and without retries.
+    /// Makes one attempt at `call`, with the next queued fault.
     fn carry(&self, call: &Call, decode: Decoder<'_>) -> Result<Response<Bytes>, CallError> {
         let fault = self.0.lock().receive(call);
+        let mut attempts = Attempts::default();
+        let mut record = |reply: &Result<Bytes, AttemptFailure>| {
+            attempts.record("fake:1".to_owned(), reply, std::time::Duration::ZERO);
+        };
         let reply = match fault {
             Some(Fault::LoseRequest) => Err(AttemptFailure::Connect),
             Some(Fault::Refuse(problem)) => Err(AttemptFailure::Problem(problem)),
+            Some(Fault::RefuseRetry(problem)) => {
+                record(&Err(AttemptFailure::Timeout));
+                Err(AttemptFailure::Problem(problem))
+            }
             Some(Fault::LoseReply) => {
                 self.answer(call);
                 Err(AttemptFailure::Timeout)
@@ -30,8 +38,7 @@ impl FakeServer {
             },
         };
 
-        let mut attempts = Attempts::default();
-        attempts.record("fake:1".to_owned(), &reply, std::time::Duration::ZERO);
+        record(&reply);
         match reply {
             Ok(reply) => {
                 let epoch = Some(self.0.lock().epoch());

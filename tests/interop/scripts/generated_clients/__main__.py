@@ -63,9 +63,10 @@ class Backend:
     def count(self, device, status=200):
         return self.call("count_keys", status, user=device.user, device=device.id)
 
-    def fetch(self, device, status=200, idempotency_key=None, **options):
+    def fetch(self, device, status=200, idempotency_key=None, allow=None, **options):
         body = {"kinds": KINDS, **options}
-        return self.call("fetch", status, user=device.user, idempotency_key=idempotency_key or new_key(), fetch=body)
+        key = idempotency_key or new_key()
+        return self.call("fetch", status, user=device.user, idempotency_key=key, allow=allow, fetch=body)
 
     def remove(self, device, status=204):
         return self.call("remove", status, user=device.user, device=device.id, time=now_ms())
@@ -122,8 +123,9 @@ def without_quorum(client, node, device):
 
     # Each call waits for a timeout, so they run at the same time.
     with ThreadPoolExecutor() as pool:
-        fetched = pool.submit(backend().fetch, device)
+        fetched = pool.submit(backend().fetch, device, allow="stale")
         refusals = [
+            pool.submit(backend().fetch, device, status=503),
             pool.submit(backend().publish, device, device.new_keys(1), status=503),
             pool.submit(backend().count, device, status=503),
             pool.submit(backend().remove, device, status=503),

@@ -21,6 +21,7 @@ type call struct {
 	User           string
 	Device         int64
 	Time           int64
+	Allow          string
 	IdempotencyKey string              `json:"idempotency_key"`
 	PublishKeys    oncekey.PublishKeys `json:"publish_keys"`
 	Fetch          oncekey.Fetch
@@ -40,7 +41,11 @@ func (c call) send() (any, *http.Response, error) {
 	case "count_keys":
 		return api.CountKeys(ctx, c.User, c.Device).Execute()
 	case "fetch":
-		return api.Fetch(ctx, c.User).IdempotencyKey(c.IdempotencyKey).Fetch(c.Fetch).Execute()
+		request := api.Fetch(ctx, c.User).IdempotencyKey(c.IdempotencyKey).Fetch(c.Fetch)
+		if c.Allow != "" {
+			request = request.Allow(c.Allow)
+		}
+		return request.Execute()
 	case "remove":
 		response, err := api.Remove(ctx, c.User, c.Device).Time(c.Time).Execute()
 		return nil, response, err

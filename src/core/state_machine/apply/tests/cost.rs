@@ -86,7 +86,7 @@ impl Shard {
             time: TimestampMs(1),
             wall,
             policy: Policy::default(),
-            version: ClusterVersion::default(),
+            version: ClusterVersion::SUPPORTED,
             commands: vec![command],
         };
         let state = Metered { state: &self.0, cost: Cell::default() };

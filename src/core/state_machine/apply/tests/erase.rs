@@ -1,7 +1,10 @@
 //! Erasure. `sequence` has erasures in random histories with splits and restores, and `tlog` their
 //! effect on the log.
 
-use oncekey_types::{CallerId, DeviceId, HashRange, InstallationId, UserHash, UserId};
+use oncekey_types::{
+    BackupId, CallerId, DeviceId, Epoch, HashRange, InstallationId, TimestampMs, UserHash, UserId,
+    limits::{ERASURES_REMEMBERED_MAX, WRITE_TIME_BEHIND_MAX},
+};
 
 use super::{
     invariants::{name_is_in_no_record, records_in},
@@ -9,9 +12,11 @@ use super::{
 };
 use crate::{
     Kind,
-    command::{Command, ListedDevice, Policy, PublishKeys, Token},
+    command::{
+        Command, ListedDevice, Policy, PublishKeys, PublishMode, Restore, RestoreStep, Token,
+    },
     digest,
-    outcome::{Outcome, Refusal},
+    outcome::{LaterEvent, Outcome, Refusal},
     snapshot::{Content, Writer},
 };
 
@@ -33,6 +38,26 @@ fn used_shard() -> Shard {
 
 fn erased_below(next: u32) -> Outcome {
     Outcome::Erased { next_installation: InstallationId(next) }
+}
+
+fn of_earlier_owner(next: u32) -> Outcome {
+    Outcome::Refused(Refusal::ErasureOfEarlierOwner { next_installation: InstallationId(next) })
+}
+
+fn before_owner(time: u64, earliest: u64) -> Outcome {
+    let [time, earliest] = [time, earliest].map(TimestampMs);
+    Outcome::Refused(Refusal::StaleWrite { time, earliest, event: LaterEvent::Owner })
+}
+
+fn erase_at(idempotency_key: &str, time: u64) -> Command {
+    let Command::Erase(erase) = erase(idempotency_key) else { unreachable!() };
+    Command::EraseAt(erase, TimestampMs(time))
+}
+
+/// The registration of the name's owner with this `number`.
+fn owner_at(number: u32, time: u64) -> PublishKeys {
+    let identity_key = listed(number).identity_key;
+    PublishKeys { identity_key, time: TimestampMs(time), ..publish(1, Vec::new()) }
 }
 
 fn erased_shard() -> Shard {
@@ -93,7 +118,7 @@ fn the_next_owner_starts_anew_and_no_old_write_or_retry_reaches_it() {
     assert!(matches!(shard.apply(late_removal), Outcome::Refused(Refusal::StaleWrite { .. })));
     assert_eq!(shard.apply(register(2, &[1])), OF_ERASED_USER);
     assert_eq!(shard.apply(put_list(1, &[1])), OF_ERASED_USER);
-    assert_eq!(shard.apply(erase("first")), erased_below(3));
+    assert_eq!(shard.apply(erase("first")), of_earlier_owner(3));
     assert_eq!(shard.fetch("alice", "4"), [0], "a retry takes no key of the next owner");
 
     assert_eq!(shard.fetch("alice", "new"), [1]);
@@ -119,8 +144,68 @@ fn a_retry_of_an_erasure_that_found_nobody_spares_the_first_owner() {
     let mut shard = Shard::new();
     assert_eq!(shard.apply(erase("early")), erased_below(1));
     shard.register(1, &[1]);
-    assert_eq!(shard.apply(erase("early")), erased_below(1));
+    assert_eq!(shard.apply(erase("early")), of_earlier_owner(1));
     assert_eq!(shard.fetch("alice", "a"), [1]);
+}
+
+#[test]
+fn an_erasure_with_a_time_takes_only_the_owner_of_that_time() {
+    let mut shard = Shard::new();
+    shard.publish(owner_at(1, 10));
+    assert_eq!(shard.apply(erase_at("a", 9)), before_owner(9, 10));
+
+    // A device that is added later does not protect the owner.
+    shard.publish(PublishKeys { device: DeviceId(2), ..owner_at(1, 30) });
+    assert_eq!(shard.apply(erase_at("b", 20)), erased_below(3));
+
+    // The leader's clock, which is far ahead of these times, does not hold up the next owner.
+    shard.publish(owner_at(2, 31));
+    assert_eq!(shard.apply(erase_at("c", 20)), before_owner(20, 31));
+    shard.remove(1);
+    assert_eq!(shard.apply(erase_at("d", 20)), before_owner(20, 31));
+}
+
+#[test]
+fn a_late_erasure_spares_an_owner_who_has_replaced_the_only_device() {
+    let mut shard = Shard::new();
+    shard.publish(owner_at(1, 100));
+    shard.publish(PublishKeys { mode: PublishMode::ReplaceIdentity, ..owner_at(2, 300) });
+    assert_eq!(shard.apply(erase_at("late", 200)), before_owner(200, 300));
+
+    shard.remove(1);
+    assert_eq!(shard.apply(erase_at("late", 200)), before_owner(200, 300));
+}
+
+#[test]
+fn an_erasure_needs_a_time_once_the_idempotency_keys_of_a_name_may_be_forgotten() {
+    let mut shard = Shard::new();
+    for number in 0..ERASURES_REMEMBERED_MAX {
+        shard.apply(erase_at(&number.to_string(), 1));
+    }
+    shard.publish(owner_at(1, 2));
+
+    assert_eq!(shard.apply(erase("new")), Outcome::Refused(Refusal::ErasureNeedsTime));
+    assert_eq!(shard.apply(erase_at("new", 2)), erased_below(2));
+}
+
+#[test]
+fn after_a_restore_an_erasure_of_a_new_owner_needs_a_time_while_it_may_be_a_retry() {
+    for was_erased_in_restore in [false, true] {
+        let mut shard = Shard::new();
+        let epoch = Epoch(WALL_AHEAD);
+        let erasure = RestoreStep::Erase { user: user(), next_installation: InstallationId(2) };
+        let erasure = was_erased_in_restore.then_some(erasure);
+        for step in [RestoreStep::Begin(None)].into_iter().chain(erasure).chain([RestoreStep::End])
+        {
+            shard.apply(Command::Restore(Restore { backup: BackupId([1; 16]), epoch, step }));
+        }
+        shard.register(1, &[]);
+        let needs_time = Outcome::Refused(Refusal::ErasureNeedsTime);
+        assert_eq!(shard.apply(erase("a")), needs_time);
+
+        shard.time += WRITE_TIME_BEHIND_MAX.as_millis() as u64;
+        assert_eq!(shard.apply(erase("a")) == needs_time, was_erased_in_restore);
+    }
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl History {
                     }
                 }
             }
-            (Command::Erase(erase), Outcome::Erased { .. }) => {
+            (Command::Erase(erase) | Command::EraseAt(erase, _), Outcome::Erased { .. }) => {
                 let erasure = (erase.user.clone(), erase.idempotency_key.clone());
                 if !self.erasures.contains(&erasure) {
                     self.erasures.push(erasure);
@@ -124,7 +124,7 @@ fn each_waiting_key_is_in_its_index_and_is_used(state: &MemoryState) {
         for DeviceEntry { device, installation, pools, .. } in &account.devices {
             for pool in pools {
                 let index = read(state, &PoolIndexKey(&user, *device, pool.kind));
-                let waiting = index.unwrap_or_default().waiting(pool).expect("enough keys");
+                let waiting = index.unwrap_or_default().take_waiting(pool).expect("enough keys");
 
                 for (position, indexed) in (pool.head..).zip(waiting) {
                     let chunk = PreKeyChunkKey::at(&user, *installation, pool.kind, position);

@@ -24,5 +24,6 @@ mod sequence;
 mod shard;
 mod split;
 mod sweep;
+mod table;
 mod thief;
 mod tlog;

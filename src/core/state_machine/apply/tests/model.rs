@@ -13,13 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
     ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, InstallationId,
-    LogIndex, OneTimePreKeyId, PreKeyKind, Seq, TimestampMs, UnixSeconds, UserId,
+    LogIndex, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId, TimestampMs, UnixSeconds,
+    UserId,
     key::{IdentityKind, OneTimePreKey},
-    limits::RESTORE_INSTALLATIONS_SKIPPED,
+    limits::{ERASURES_REMEMBERED_MAX, RESTORE_INSTALLATIONS_SKIPPED},
 };
 
 use super::shard::{as_listed, is_same_caller};
 use crate::{
+    ClusterVersion,
     apply::Bounds,
     command::*,
     outcome::*,
@@ -27,7 +29,8 @@ use crate::{
 };
 
 /// The event of a publish that skips a key because it waits in a pool, and also drops it from that
-/// pool. Only the retry of such a publish can have an effect: it adds the key, which nobody has got.
+/// pool. Its retry adds the key, which nobody has got. Later cluster versions refuse that retry,
+/// unless the key was that of a device which the publish has evicted.
 pub(super) const DROPS_OWN_KEY: &str = "a publish drops a key that it brings";
 
 #[derive(Clone, Debug)]
@@ -35,6 +38,7 @@ pub(super) struct Model {
     pub(super) time: u64,
     wall: TimestampMs,
     pub(super) epoch: Epoch,
+    pub(super) version: ClusterVersion,
     pub(super) users: BTreeMap<UserId, User>,
     answers: Vec<Answered>,
     /// Missing tokens of a bucket, in milliseconds of refill, and the time of the last change.
@@ -57,8 +61,27 @@ struct Context {
     now: TimestampMs,
     wall: TimestampMs,
     epoch: Epoch,
+    is_first_version: bool,
     policy: Policy,
     bounds: Bounds,
+}
+
+impl Context {
+    /// Refuses a write from before the restore or one of the `events`. The first cluster version
+    /// names the first of them, and later ones the latest.
+    fn check_order(
+        &self,
+        time: TimestampMs,
+        events: &[(LaterEvent, TimestampMs)],
+    ) -> Result<(), Refusal> {
+        let mut later = [&[(LaterEvent::Restore, TimestampMs(self.epoch.0))], events].concat();
+        later.retain(|(_, earliest)| time < *earliest);
+        if !self.is_first_version {
+            later.sort_by_key(|(_, earliest)| *earliest);
+            later.reverse();
+        }
+        later.first().map_or(Ok(()), |&(event, earliest)| not_before(time, earliest, event))
+    }
 }
 
 /// The current owner of a name, and what is left of the earlier ones.
@@ -69,8 +92,7 @@ pub(super) struct User {
     pub(super) lists: Vec<DeviceList>,
     account_key_reset: Option<AccountKeyReset>,
     access_key: Option<HashedAccessKey>,
-    /// The installations that have ended, each with the time of its last write.
-    former: Vec<(ListedDevice, TimestampMs)>,
+    former: Vec<Former>,
     pub(super) handed_out: BTreeSet<ByteString>,
     /// The keys that were signed or last-resort prekeys.
     pub(super) reusable: BTreeSet<ByteString>,
@@ -82,6 +104,15 @@ pub(super) struct User {
     pub(super) erased: Erased,
     /// The rare things that writes have done, which no outcome shows.
     pub(super) events: Vec<&'static str>,
+}
+
+/// An installation that has ended.
+#[derive(Clone, Debug)]
+struct Former {
+    keys: ListedDevice,
+    /// The first cluster version does not remember it, and no version that of a device that signs.
+    registration_id: Option<SignalRegistrationId>,
+    last_write: TimestampMs,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -107,6 +138,8 @@ pub(super) struct Device {
     inherited: TimestampMs,
     /// The publishes that it has accepted, in the order of their arrival.
     writes: Vec<PublishKeys>,
+    /// How many of them came under the first cluster version.
+    first_version_writes: usize,
     /// In the order of their creation.
     pools: Vec<Pool>,
     signed_at: TimestampMs,
@@ -118,6 +151,8 @@ struct Pool {
     kind: PreKeyKind,
     /// Each key has the time of the latest publish that had it.
     keys: Vec<(OneTimePreKey, TimestampMs)>,
+    /// The keys that were handed out and still have their times.
+    taken: Vec<(OneTimePreKey, TimestampMs)>,
     filled: u32,
     uploads: u32,
     is_rationed: bool,
@@ -196,36 +231,60 @@ impl User {
         Ok(Outcome::DeviceListPut { seq: command.list.seq, valid_from })
     }
 
-    fn put_access_key(&mut self, command: &PutAccessKey, epoch: Epoch) -> Result<Outcome, Refusal> {
+    fn put_access_key(
+        &mut self,
+        command: &PutAccessKey,
+        context: &Context,
+    ) -> Result<Outcome, Refusal> {
         let PutAccessKey { device, key, .. } = *command;
         self.check_known()?;
         let stored = self.devices.get(&device).ok_or(Refusal::UnknownDevice { device })?;
         self.may_put_access_key(&command.by, stored)?;
 
-        not_before(key.time, TimestampMs(epoch.0), LaterEvent::Restore)?;
-        not_before(key.time, stored.reinstalled, LaterEvent::Installation)?;
-        match self.access_key {
-            Some(other) if other.time < key.time => self.access_key = Some(key),
-            Some(other) if other.hash == key.hash => {}
-            Some(other) => not_before(key.time, other.time.next(), LaterEvent::AccessKey)?,
-            None => self.access_key = Some(key),
+        let mut events = vec![(LaterEvent::Installation, stored.reinstalled)];
+        let other = self.access_key.filter(|other| other.hash != key.hash);
+        events.extend(other.map(|other| (LaterEvent::AccessKey, other.time.next())));
+        context.check_order(key.time, &events)?;
+
+        if self.access_key.is_none_or(|other| other.time < key.time) {
+            self.access_key = Some(key);
         }
         Ok(Outcome::AccessKeyPut)
     }
 
-    fn erase(&mut self, key: &IdempotencyKey, wall: TimestampMs) {
+    /// Refuses an erasure that may be meant for an earlier owner.
+    fn check_owner(&self, time: Option<TimestampMs>, epoch: Epoch) -> Result<(), Refusal> {
+        let restored = TimestampMs(epoch.0);
+        let erasures = self.endings.iter().filter(|(device, _)| device.is_none());
+        let writes = self.former.iter().map(|former| former.last_write);
+        let ended = erasures.map(|(_, time)| *time).chain(writes).fold(restored, TimestampMs::max);
+        let reinstalled =
+            |device: &Device| (self.signs != Some(true)).then_some(device.reinstalled);
+        let began = |device: &Device| device.first.1.max(reinstalled(device).unwrap_or_default());
+        let since = self.devices.values().map(began).min().unwrap_or(ended);
+
+        // No history lasts a week, or has so many erasures that one is forgotten.
+        assert!(self.erased.erasures.len() < ERASURES_REMEMBERED_MAX);
+        match time {
+            Some(time) => not_before(time, since, LaterEvent::Owner),
+            None if !epoch.is_first() && since >= restored => Err(Refusal::ErasureNeedsTime),
+            None => Ok(()),
+        }
+    }
+
+    fn erase(&mut self, key: &IdempotencyKey, time: TimestampMs) {
         let mut erased = self.erased.clone();
         erased.erasures.push(key.clone());
         erased.installations = self.installations;
 
-        let former = self.former.iter().map(|(keys, _)| keys);
+        let former = self.former.iter().map(|former| &former.keys);
         let installations = former.chain(self.devices.values().map(|device| &device.keys));
         erased.keys.extend(installations.map(|keys| keys.identity_key.key.clone()));
         erased.keys.extend(self.lists.last().map(|list| list.signed.account_key.clone()));
 
-        let ends = self.devices.values().map(|device| device.last_write().next());
+        let ends = self.devices.values().map(Device::after_writes);
         let earlier = self.endings.iter().map(|(_, time)| *time);
-        let endings = vec![(None, ends.chain(earlier).fold(wall.next(), TimestampMs::max))];
+        let endings = vec![(None, ends.chain(earlier).fold(time.next(), TimestampMs::max))];
 
         self.delete_lists();
         let Self { installations, resets, .. } = *self;
@@ -237,6 +296,7 @@ impl User {
         self.handed_out.extend(self.waiting());
         for pool in self.devices.values_mut().flat_map(|device| &mut device.pools) {
             pool.keys.clear();
+            pool.taken.clear();
         }
 
         self.endings.clear();
@@ -302,6 +362,11 @@ impl Device {
         self.latest(|_| true)
     }
 
+    /// The earliest time after its writes and those of the installation before it.
+    fn after_writes(&self) -> TimestampMs {
+        self.last_write().max(self.reinstalled).next()
+    }
+
     fn view(&self) -> DeviceView {
         let authentication = self.writes[0].authentication().cloned().unwrap_or_default();
         DeviceView {
@@ -321,6 +386,7 @@ impl Model {
             time: 0,
             wall: TimestampMs(0),
             epoch: Epoch::FIRST,
+            version: ClusterVersion::FIRST,
             users: names.into_iter().map(|name| (name, User::default())).collect(),
             answers: Vec::new(),
             deficits: BTreeMap::new(),
@@ -349,7 +415,9 @@ impl Model {
 
     pub(super) fn apply(&mut self, index: LogIndex, policy: &Policy, command: &Command) -> Outcome {
         let Self { wall, epoch, bounds, .. } = *self;
-        let context = Context { now: TimestampMs(self.time), wall, epoch, policy: *policy, bounds };
+        let now = TimestampMs(self.time);
+        let is_first_version = self.version == ClusterVersion::FIRST;
+        let context = Context { now, wall, epoch, is_first_version, policy: *policy, bounds };
 
         // A write changes a copy, which a refusal discards.
         let name = command.user().expect("the tests themselves send the other commands");
@@ -358,11 +426,12 @@ impl Model {
             Command::Fetch(fetch) => {
                 return self.fetch(index, policy, fetch).unwrap_or_else(Outcome::Refused);
             }
-            Command::Erase(erase) => return self.erase(erase),
+            Command::Erase(erase) => return self.erase(erase, None),
+            Command::EraseAt(erase, time) => return self.erase(erase, Some(*time)),
             Command::PublishKeys(publish) => user.publish(publish, &context),
-            Command::RemoveDevice(removal) => user.remove(removal, epoch),
+            Command::RemoveDevice(removal) => user.remove(removal, &context),
             Command::PutDeviceList(put) => user.put_list(put, &context),
-            Command::PutAccessKey(put) => user.put_access_key(put, epoch),
+            Command::PutAccessKey(put) => user.put_access_key(put, &context),
             _ => unreachable!("it has no user"),
         };
 
@@ -372,14 +441,22 @@ impl Model {
         result.unwrap_or_else(Outcome::Refused)
     }
 
-    fn erase(&mut self, Erase { user: name, idempotency_key, by }: &Erase) -> Outcome {
+    fn erase(&mut self, command: &Erase, time: Option<TimestampMs>) -> Outcome {
+        let Erase { user: name, idempotency_key, by } = command;
         let user = self.users.get_mut(name).expect("has every name");
+        let protects_owner = self.version > ClusterVersion::FIRST;
         if !user.erased.erasures.contains(idempotency_key) {
             if *by != Token::Operator && user.signs == Some(true) {
                 return Outcome::Refused(Refusal::AccountSigns);
             }
+            if protects_owner
+                && user.has_account()
+                && let Err(refusal) = user.check_owner(time, self.epoch)
+            {
+                return Outcome::Refused(refusal);
+            }
 
-            user.erase(idempotency_key, self.wall);
+            user.erase(idempotency_key, time.unwrap_or(self.wall));
             self.deficits.retain(|(other, _), _| other != name);
             for answer in &mut self.answers {
                 answer.is_of_erased |= answer.fetch.user == *name;
@@ -390,6 +467,11 @@ impl Model {
         if user.has_account() {
             let oldest = user.devices.values().map(|device| device.installation).min();
             next = next.min(oldest.unwrap_or(InstallationId(user.installations)));
+            if protects_owner {
+                return Outcome::Refused(Refusal::ErasureOfEarlierOwner {
+                    next_installation: next,
+                });
+            }
         }
         Outcome::Erased { next_installation: next }
     }

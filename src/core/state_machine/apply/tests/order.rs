@@ -1,12 +1,14 @@
-//! Writes that arrive late or cross. `sequence` has them in random histories.
+//! Writes that arrive late or cross. `sequence` and `table` have them in random histories.
 
 use oncekey_types::{
     BackupId, DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignalRegistrationId, TimestampMs,
-    UnixSeconds, limits::REMOVED_DEVICES_MAX,
+    UnixSeconds,
+    limits::{REMOVED_DEVICES_MAX, UPLOAD_MAX},
 };
 
 use super::shard::*;
 use crate::{
+    ClusterVersion,
     command::*,
     outcome::{LaterEvent, Outcome, PublishPart, Refusal, Superseded},
 };
@@ -21,6 +23,11 @@ fn time(offset: u64) -> TimestampMs {
 /// A publish for device 1 with its identity key and the signed prekey 1.
 fn at(offset: u64, pools: Vec<PoolUpload>) -> PublishKeys {
     PublishKeys { time: time(offset), ..publish(1, pools) }
+}
+
+/// A publish that may bring back a removed device.
+fn registration_at(offset: u64) -> PublishKeys {
+    PublishKeys { mode: PublishMode::ReplaceIdentity, ..at(offset, Vec::new()) }
 }
 
 /// A publish with nothing but one-time prekeys.
@@ -96,7 +103,7 @@ fn no_earlier_publish_brings_back_a_removed_device_even_if_it_never_registered()
 
         assert_eq!(shard.too_late(at(9, vec![pool(EC, [1])])), LaterEvent::Removal);
         assert_eq!(shard.view(), None);
-        shard.publish(at(11, Vec::new()));
+        shard.publish(registration_at(11));
     }
 }
 
@@ -104,13 +111,56 @@ fn no_earlier_publish_brings_back_a_removed_device_even_if_it_never_registered()
 fn a_late_removal_spares_a_device_that_has_registered_since_but_not_one_that_has_refilled() {
     let mut shard = Shard::new();
     shard.publish(at(1, Vec::new()));
-    shard.publish(at(10, Vec::new()));
+    shard.publish(registration_at(10));
     assert_eq!(shard.too_late(removal_at(9, 1)), LaterEvent::Installation);
 
-    shard.publish(refill_at(30, [1]));
+    shard.publish(at(30, vec![pool(EC, [1])]));
     assert_eq!(shard.apply(removal_at(20, 1)), Outcome::DeviceRemoved);
     assert_eq!(shard.view(), None);
-    shard.publish(at(25, Vec::new()));
+    assert_eq!(shard.too_late(registration_at(30)), LaterEvent::Removal);
+    shard.publish(registration_at(31));
+}
+
+#[test]
+fn the_refill_of_an_installation_that_has_ended_does_not_join_one_without_a_registration_id() {
+    let mut shard = Shard::new();
+    shard.publish(installation_at(1, 1, Vec::new()));
+    shard.apply(removal_at(2, 1));
+    shard.publish(PublishKeys { mode: PublishMode::ReplaceIdentity, ..at(3, Vec::new()) });
+
+    let ended = Outcome::Refused(Refusal::DeviceWasRemoved { last_write: time(1) });
+    assert_eq!(shard.apply(installation_at(4, 1, Vec::new()).into()), ended);
+    shard.publish(installation_at(4, 2, Vec::new()));
+}
+
+#[test]
+fn an_installation_that_has_ended_comes_back_only_if_it_says_so() {
+    let mut shard = Shard::new();
+    shard.publish(installation_at(1, 1, Vec::new()));
+    shard.publish(installation_at(2, 2, Vec::new()));
+    let ended = |offset| Outcome::Refused(Refusal::DeviceWasRemoved { last_write: time(offset) });
+    assert_eq!(shard.apply(installation_at(3, 1, Vec::new()).into()), ended(1));
+
+    shard.apply(removal_at(4, 1));
+    assert_eq!(shard.apply(installation_at(5, 2, Vec::new()).into()), ended(2));
+    assert_eq!(shard.apply(at(5, Vec::new()).into()), ended(2));
+
+    // The same identity key with a new registration id is a new installation.
+    shard.publish(installation_at(6, 3, Vec::new()));
+    let mode = PublishMode::ReplaceIdentity;
+    shard.publish(PublishKeys { mode, ..installation_at(10, 1, Vec::new()) });
+    assert_eq!(shard.too_late(installation_at(9, 1, Vec::new())), LaterEvent::Installation);
+}
+
+#[test]
+fn the_first_upload_of_a_new_device_may_have_a_slow_clock() {
+    let registration = replacement_at(10, pool(EC, []));
+    let mut shard = Shard::new();
+    shard.publish(registration.clone());
+    shard.publish(refill_at(8, [1]));
+
+    assert_eq!(shard.too_late(registration), LaterEvent::PreKeys);
+    assert_eq!(shard.drain(EC), [1]);
 }
 
 #[test]
@@ -123,7 +173,10 @@ fn with_equal_times_no_publish_undoes_a_removal_or_an_installation() {
     assert_eq!(shard.apply(removal_at(5, 1)), Outcome::DeviceRemoved);
     assert_eq!(shard.too_late(at(5, Vec::new())), LaterEvent::Removal);
 
-    shard.publish(installation_at(6, 2, Vec::new()));
+    shard.publish(PublishKeys {
+        registration_id: Some(SignalRegistrationId(2)),
+        ..registration_at(6)
+    });
     assert_eq!(shard.too_late(installation_at(6, 1, Vec::new())), LaterEvent::Installation);
 }
 
@@ -145,8 +198,8 @@ fn a_refill_and_a_rotation_that_cross_both_take_effect() {
     shard.publish(at(10, Vec::new()));
     shard.publish(refill_at(30, [1]));
 
-    assert_eq!(shard.publish(rotation_at(20, 2)).superseded, []);
-    assert_eq!(shard.publish(refill_at(5, [2])).superseded, []);
+    shard.publish(rotation_at(20, 2));
+    shard.publish(refill_at(5, [2]));
     assert_eq!(shard.reusable_ids(), [2, 102]);
     assert_eq!(shard.drain(EC), [1, 2]);
 }
@@ -157,14 +210,29 @@ fn the_latest_write_decides_the_signed_and_the_last_resort_prekey_even_if_they_a
     shard.publish(rotation_at(1, 1));
     shard.publish(rotation_at(20, 3));
 
-    let late = shard.publish(rotation_at(10, 2));
-    let parts = [PublishPart::SignedPreKey, PublishPart::LastResort { pool: 0 }];
-    assert_eq!(late.superseded, parts.map(|part| Superseded { part, by: time(20) }));
+    for offset in [10, 20] {
+        assert_eq!(shard.too_late(rotation_at(offset, 2)), LaterEvent::PreKeys);
+        let only_last_resort = PublishKeys { signed_prekey: None, ..rotation_at(offset, 2) };
+        assert_eq!(shard.too_late(only_last_resort), LaterEvent::PreKeys);
+    }
     assert_eq!(shard.reusable_ids(), [3, 103]);
 
     // The phone is restored from its backup.
-    assert_eq!(shard.publish(rotation_at(30, 1)).superseded, []);
+    shard.publish(rotation_at(30, 1));
     assert_eq!(shard.reusable_ids(), [1, 101]);
+}
+
+#[test]
+fn the_first_cluster_version_leaves_out_what_a_later_publish_has_decided() {
+    let mut shard = Shard { version: ClusterVersion::FIRST, ..Shard::new() };
+    shard.publish(rotation_at(20, 3));
+
+    let mut late = rotation_at(10, 2);
+    late.pools.push(pool(EC, [1]));
+    let parts = [PublishPart::SignedPreKey, PublishPart::LastResort { pool: 0 }];
+    assert_eq!(shard.publish(late).superseded, parts.map(|part| Superseded { part, by: time(20) }));
+    assert_eq!(shard.reusable_ids(), [3, 103]);
+    assert_eq!(shard.drain(EC), [1]);
 }
 
 #[test]
@@ -179,66 +247,54 @@ fn a_one_time_prekey_that_is_sent_as_a_signed_prekey_is_refused() {
 }
 
 #[test]
-fn a_replacement_drops_the_earlier_keys_and_no_later_ones_in_any_order_of_arrival() {
-    let writes = [refill_at(10, [1, 2]), replacement_at(20, pool(EC, [3])), refill_at(30, [4])];
-    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        let mut shard = Shard::new();
-        shard.publish(at(1, Vec::new()));
-        for position in order.into_iter().chain(order) {
-            shard.publish(writes[position].clone());
-        }
-
-        let late = shard.publish(writes[0].clone());
-        let part = PublishPart::OneTimePreKeys { pool: 0 };
-        assert_eq!(late.superseded, [Superseded { part, by: time(20) }]);
-        assert_eq!(shard.drain(EC), [3, 4], "{order:?}");
-    }
-}
-
-#[test]
-fn a_late_replacement_spares_a_waiting_key_that_a_later_publish_has_sent_again() {
+fn a_replacement_is_refused_rather_than_spare_a_later_key() {
     let mut shard = Shard::new();
     shard.publish(at(1, vec![pool(EC, [1, 2])]));
     shard.publish(refill_at(30, [1]));
-    shard.publish(replacement_at(20, pool(EC, [3])));
 
+    for offset in [20, 30] {
+        assert_eq!(shard.too_late(replacement_at(offset, pool(EC, [3]))), LaterEvent::PreKeys);
+    }
+    shard.publish(replacement_at(20, pool(EC, [1, 3])));
+    assert_eq!(shard.too_late(refill_at(19, [4])), LaterEvent::PreKeys);
     assert_eq!(shard.drain(EC), [1, 3]);
+    assert_eq!(shard.too_late(replacement_at(30, pool(EC, [5]))), LaterEvent::PreKeys);
 }
 
 #[test]
-fn a_retried_replacement_leaves_the_order_of_the_pool_as_it_is() {
+fn a_retried_replacement_succeeds_and_leaves_the_order_of_the_pool_as_it_is() {
     let mut shard = Shard::new();
-    let replacement = replacement_at(10, pool(EC, [1, 2]));
-    shard.publish(replacement.clone());
-    shard.publish(refill_at(20, [3]));
-    shard.publish(replacement);
+    shard.publish(at(1, Vec::new()));
+    shard.publish(replacement_at(10, pool(EC, [1, 2, 3])));
+    assert_eq!(shard.fetch("alice", "a"), [1]);
 
-    assert_eq!(["a", "b", "c"].map(|key| shard.fetch("alice", key)[0]), [1, 2, 3]);
+    assert_eq!(shard.publish(replacement_at(10, pool(EC, [1, 2, 3]))).skipped, 3);
+    assert_eq!(["b", "c"].map(|key| shard.fetch("alice", key)[0]), [2, 3]);
 }
 
 #[test]
 fn an_upload_that_is_split_into_a_replacement_and_a_refill_keeps_all_its_keys() {
-    let parts = [replacement_at(10, pool(EC, [2])), refill_at(10, [3])];
-    for order in [[0, 1, 0], [1, 0, 1]] {
-        let mut shard = Shard::new();
-        shard.publish(at(1, vec![pool(EC, [1])]));
-        for position in order {
-            shard.publish(parts[position].clone());
-        }
-        assert_eq!(shard.drain(EC), [2, 3], "{order:?}");
-    }
+    let replacement = replacement_at(10, pool(EC, [2]));
+    let mut shard = Shard::new();
+    shard.publish(at(1, vec![pool(EC, [1])]));
+    shard.publish(replacement.clone());
+    shard.publish(refill_at(10, [3]));
+
+    assert_eq!(shard.too_late(replacement), LaterEvent::PreKeys);
+    assert_eq!(shard.drain(EC), [2, 3]);
 }
 
 #[test]
-fn a_replacement_of_a_pool_that_does_not_exist_yet_supersedes_an_earlier_refill() {
+fn a_replacement_of_a_pool_that_does_not_exist_yet_refuses_an_earlier_refill() {
     let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
     shard.publish(replacement_at(20, pool(MLS, [])));
 
-    assert_eq!(shard.publish(at(10, vec![pool(MLS, [1])])).added, 0);
+    assert_eq!(shard.too_late(at(10, vec![pool(MLS, [1])])), LaterEvent::PreKeys);
 }
 
 #[test]
-fn a_key_package_that_outlasts_a_late_replacement_keeps_its_expiry() {
+fn a_key_package_that_a_replacement_keeps_has_its_expiry() {
     let expiring = |id, seconds| {
         let expires = vec![UnixSeconds(time(0).to_seconds().0 + seconds)];
         PoolUpload { expires, ..pool(MLS, [id]) }
@@ -246,22 +302,43 @@ fn a_key_package_that_outlasts_a_late_replacement_keeps_its_expiry() {
     let mut shard = Shard::new();
     shard.publish(at(1, vec![expiring(1, 1_000)]));
     shard.publish(at(30, vec![expiring(2, 9_000)]));
-    shard.publish(replacement_at(20, pool(MLS, [])));
+    shard.publish(replacement_at(20, expiring(2, 9_000)));
 
     shard.time += 2_000_000;
     assert_eq!(shard.drain(MLS), [2]);
 }
 
 #[test]
-fn a_late_key_does_not_displace_a_later_one_with_its_id() {
-    let mut shard = Shard::new();
-    shard.publish(at(20, vec![pool(EC, [1])]));
-
+fn a_late_key_does_not_take_the_id_of_a_later_one_even_if_that_was_handed_out() {
     let mut late = refill_at(10, [2, 3]);
     late.pools[0].one_time_prekeys[1].id.0 = 1;
-    let part = PublishPart::OneTimePreKey { pool: 0, position: 1 };
-    assert_eq!(shard.publish(late).superseded, [Superseded { part, by: time(20) }]);
-    assert_eq!(shard.drain(EC), [1, 2]);
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    shard.publish(refill_at(20, [1]));
+    assert_eq!(shard.too_late(late.clone()), LaterEvent::PreKeys);
+
+    // The id is remembered through the next refill, and refills with other ids still commute.
+    assert_eq!(shard.drain(EC), [1]);
+    shard.publish(refill_at(30, [4]));
+    assert_eq!(shard.too_late(late.clone()), LaterEvent::PreKeys);
+    shard.publish(refill_at(10, [5]));
+
+    // Once it is forgotten, no earlier refill passes.
+    shard.publish(refill_at(200_000, [6]));
+    assert_eq!(shard.too_late(late), LaterEvent::PreKeys);
+    assert_eq!(shard.too_late(refill_at(10, [7])), LaterEvent::PreKeys);
+    shard.publish(refill_at(21, [8]));
+}
+
+#[test]
+fn a_pool_remembers_the_ids_of_only_so_many_keys_that_were_handed_out() {
+    let mut shard = Shard::new();
+    shard.publish(at(1, Vec::new()));
+    shard.publish(refill_at(20, (1..).take(UPLOAD_MAX + 1)));
+    shard.drain(EC);
+    shard.publish(refill_at(30, [1000]));
+
+    assert_eq!(shard.too_late(refill_at(10, [1001])), LaterEvent::PreKeys);
 }
 
 #[test]
@@ -283,7 +360,7 @@ fn no_write_from_before_an_erasure_reaches_the_name() {
 }
 
 #[test]
-fn a_one_time_prekey_with_the_id_of_the_last_resort_prekey_is_refused_or_superseded() {
+fn a_one_time_prekey_with_the_id_of_the_last_resort_prekey_is_refused() {
     const KEM: PreKeyKind = PreKeyKind::MlKem1024;
     let mut shard = Shard::new();
     let last_resort = Some(last_resort(KEM, 7));
@@ -293,11 +370,11 @@ fn a_one_time_prekey_with_the_id_of_the_last_resort_prekey_is_refused_or_superse
     let id = OneTimePreKeyId(7);
     upload.one_time_prekeys[1].id = id;
     let part = PublishPart::OneTimePreKey { pool: 0, position: 1 };
-    let outcome = shard.apply(at(11, vec![upload.clone()]).into());
-    assert_eq!(outcome, Outcome::Refused(Refusal::IdOfLastResort { part, id }));
-
-    let late = shard.publish(at(9, vec![upload]));
-    assert_eq!(late.superseded, [Superseded { part, by: time(10) }]);
+    for offset in [9, 11] {
+        let outcome = shard.apply(at(offset, vec![upload.clone()]).into());
+        assert_eq!(outcome, Outcome::Refused(Refusal::IdOfLastResort { part, id }));
+    }
+    shard.publish(at(11, vec![pool(KEM, [1])]));
 
     // A replacement cannot give that id to a waiting key either.
     let mut upload = pool(KEM, [2, 1]);
@@ -317,7 +394,7 @@ fn a_write_from_before_a_restore_does_nothing() {
 
     assert_eq!(shard.too_late(at(9, Vec::new())), LaterEvent::Restore);
     shard.publish(at(10, Vec::new()));
-    assert_eq!(shard.too_late(removal_at(9, 1)), LaterEvent::Restore);
+    shard.too_late(removal_at(9, 1));
 }
 
 #[test]
@@ -394,7 +471,7 @@ fn a_retry_does_not_bring_back_a_key_whose_id_was_overwritten() {
     shard.publish(second);
     assert_eq!(shard.drain(EC), [1]);
 
-    assert_eq!(shard.publish(first).added, 0);
+    assert_eq!(shard.too_late(first), LaterEvent::PreKeys);
 }
 
 #[test]

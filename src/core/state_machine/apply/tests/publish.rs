@@ -15,7 +15,11 @@ const KYBER: PreKeyKind = PreKeyKind::MlKem1024;
 impl Shard {
     /// Returns how many keys of the `upload` were new.
     fn added(&mut self, device: u32, upload: PoolUpload) -> u32 {
-        self.publish(publish(device, vec![upload])).added
+        self.publish(PublishKeys {
+            mode: PublishMode::ReplaceIdentity,
+            ..publish(device, vec![upload])
+        })
+        .added
     }
 }
 

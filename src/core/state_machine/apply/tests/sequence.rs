@@ -1,6 +1,7 @@
 //! Random histories: outcomes and answers must equal the model's, invariants must hold after every
 //! batch, and snapshots must not change the state. The callers' clocks differ, and retries and
 //! first attempts arrive late. The model has no sweeps, so it shows that they change no account.
+//! Some histories begin under the first cluster version, and may stay there.
 //!
 //! In some histories the shards split meanwhile. The model has no shards, so it shows that a split
 //! changes nothing but what [`split`](crate::split) says about retries.
@@ -28,7 +29,7 @@ use super::{
     shard::MLS,
 };
 use crate::{
-    Kind, NetCount,
+    ClusterVersion, Kind, NetCount,
     apply::{Bounds, IdempotencyIndex},
     codec::entry,
     command::*,
@@ -200,7 +201,7 @@ impl Run {
             commands.push(command);
         }
         let (_, bytes) =
-            entry::Commands::new(commands).unwrap().encode(time, wall, policy, Default::default());
+            entry::Commands::new(commands).unwrap().encode(time, wall, policy, self.model.version);
         let batch = entry::decode(&bytes).unwrap();
 
         let users = self.model.users.values_mut();
@@ -331,7 +332,9 @@ const EXPECTED_OUTCOMES: &str = "\
     ImportOfFormerDevice, ImportOfErasedUser, AccountSigns, AccountUsesTokens, DeviceWasRemoved, \
     event: Restore, event: Removal, event: Installation, event: AccessKey, part: SignedPreKey, \
     part: LastResort, part: OneTimePreKeys, part: OneTimePreKey {, a device is evicted, \
-    an id is reclaimed, an id is overwritten, a handed-out key is skipped, a sweep is unfinished";
+    an id is reclaimed, an id is overwritten, a handed-out key is skipped, a sweep is unfinished, \
+    event: PreKeys, event: Owner, ErasureOfEarlierOwner, ErasureNeedsTime, \
+    a handed-out key is forgotten";
 
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
@@ -350,13 +353,17 @@ fn check_histories(cases: u32, splits: Splits, expected: &'static str) {
         Splits::Never => step().boxed(),
     };
     let seen = RefCell::new(BTreeMap::<&str, u32>::new());
-    let histories = (start(), vec(step, 1..60));
+    let upgrade = prop_oneof![2 => Just(0), 1 => 0..90usize];
+    let histories = (start(), vec(step, 1..60), upgrade);
     // Some outcomes are rare enough to be missing from one round by chance.
     for _ in 0..24 {
         let mut runner = TestRunner::new_with_rng(config.clone(), seeded.new_rng());
-        let result = runner.run(&histories, |(start, steps)| {
+        let result = runner.run(&histories, |(start, steps, upgrade)| {
             let mut run = Run::new(splits);
-            for step in start.iter().chain(&steps) {
+            for (position, step) in start.iter().chain(&steps).enumerate() {
+                if position == upgrade {
+                    run.model.version = ClusterVersion::SUPPORTED;
+                }
                 run.step(step);
             }
             run.end();

@@ -69,7 +69,7 @@ impl Shard {
             idempotency_index,
             time: 1_000,
             policy,
-            version: ClusterVersion::FIRST,
+            version: ClusterVersion::SUPPORTED,
             index: 0,
         }
     }

@@ -73,6 +73,58 @@ async fn a_node_with_a_wrong_clock_uses_the_time_of_the_others_and_leads_no_shar
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_node_that_starts_with_a_wrong_clock_counts_what_another_remembers_of_the_third() {
+    const OTHER: NodeId = NodeId(2);
+    let mut cluster = Cluster::planned(3, 1000);
+    for id in [LEADER, OTHER, LATE] {
+        cluster.start_with(cluster.config(id)).await;
+    }
+    cluster.formed().await;
+    submit(&cluster.nodes[&LEADER], register()).await;
+    let knows_all = |node: &Node| node.report().clocks.is_some_and(|clocks| clocks.len() == 2);
+    cluster.wait("each has read the other clocks", knows_all).await;
+
+    cluster.stop(LATE).await;
+    cluster.stop(OTHER).await;
+    let mut config = cluster.config(OTHER);
+    config.environment.clock = skewed_clock(Arc::new(AtomicI64::new(-8 * HOUR_MS)));
+    cluster.start_with(config).await;
+    let is_right = |node: &Node| {
+        let time = node.time();
+        let right = Clock::system().now();
+        assert!(time.is_none_or(|time| right.since(time) < Duration::from_secs(10)), "{time:?}");
+        time.is_some()
+    };
+    cluster.wait("it has the time of the others", is_right).await;
+    assert_eq!(issued(&submit(&cluster.nodes[&OTHER], fetch_command(1)).await), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn no_command_is_committed_while_the_clocks_disagree() {
+    let mut cluster = Cluster::planned(3, 1000);
+    let off_by = [1, 2, 3].map(|_| Arc::new(AtomicI64::new(0)));
+    for (id, off_by) in (1..).map(NodeId).zip(&off_by) {
+        let mut config = cluster.config(id);
+        config.environment.clock = skewed_clock(Arc::clone(off_by));
+        cluster.start_with(config).await;
+    }
+    cluster.formed().await;
+    let node = &cluster.nodes[&LEADER];
+    submit(node, register()).await;
+
+    off_by[0].store(HOUR_MS, Ordering::Relaxed);
+    off_by[1].store(-HOUR_MS, Ordering::Relaxed);
+    cluster.wait("no node has a time", |node| node.time().is_none()).await;
+    let deadline = Instant::now() + Duration::from_millis(500);
+    node.fetch(fetch(1), deadline).await.unwrap_err();
+
+    off_by[1].store(0, Ordering::Relaxed);
+    assert_eq!(issued(&submit(node, fetch_command(2)).await), 1);
+}
+
 /// A replica goes on hearing the leader's heartbeats, but gets no entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_lags_does_not_claim_to_be_current() {

@@ -138,7 +138,7 @@ impl FindingsBuilder<'_> {
     fn cluster(&mut self) {
         if self.diagnosis.as_of.is_some() {
             let detail = format!(
-                "shard {} has no quorum, so senders get no one-time prekeys, devices cannot upload, and this \
+                "shard {} has no quorum, so senders get at best stale bundles, devices cannot upload, and this \
                  diagnosis may be out of date; see `oncekey cluster status`",
                 self.diagnosis.shard
             );

@@ -17,7 +17,6 @@ use oncekey_api::{
         UserLimits,
     },
 };
-use oncekey_raft::SubmitError;
 use oncekey_state_machine::{
     command::ListVersion,
     inspection::{self, Inspect, InspectedAccount, InspectedDevice, InspectedPool, Inspection},
@@ -25,14 +24,15 @@ use oncekey_state_machine::{
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{Agreement, COSIGNATURE_AGE_MAX, Note, label_of};
-use oncekey_types::{CallerId, ShardId, TimestampMs, UserId, key::IdentityKind};
+use oncekey_types::{CallerId, TimestampMs, UserId, key::IdentityKind};
 
 use self::findings::Context;
 use crate::{
-    app::App,
+    app::{App, Read},
     auth::DiagnosePermission,
     http::{
-        extract,
+        self,
+        query::Consistency,
         reply::{Rejection, internal, unanswered},
     },
 };
@@ -43,12 +43,14 @@ pub(crate) async fn diagnosis(
     Extension(DiagnosePermission(user)): Extension<DiagnosePermission>,
     uri: Uri,
 ) -> Result<Json<Diagnosis>, Rejection> {
-    let sender = extract::sender(&uri)?;
+    let sender = http::query::sender(&uri)?;
+    let consistency = app.consistency(&uri);
     let of_sender = async {
         let Some(sender) = &sender else { return Vec::new() };
-        findings::of_sender(diagnose(&app, sender, None).await)
+        findings::of_sender(diagnose(&app, sender, None, consistency).await)
     };
-    let (diagnosis, of_sender) = tokio::join!(diagnose(&app, &user, sender.as_ref()), of_sender);
+    let (diagnosis, of_sender) =
+        tokio::join!(diagnose(&app, &user, sender.as_ref(), consistency), of_sender);
 
     let mut diagnosis = diagnosis?;
     diagnosis.findings.extend(of_sender);
@@ -69,11 +71,20 @@ pub(super) async fn check_has_had_user(app: &App, user: &UserId) -> Result<(), P
 
 /// Collects the facts about `user`, and adds the findings. With a `sender`, the facts include that
 /// sender's rate limit for fetching the user's keys.
-async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<Diagnosis, Problem> {
+async fn diagnose(
+    app: &App,
+    user: &UserId,
+    sender: Option<&UserId>,
+    consistency: Consistency,
+) -> Result<Diagnosis, Problem> {
     // Read the transparency log before the user. In the other order, the log could have a newer
     // device list than the one we have read, which would look like a contradiction.
     let logged = read_log(app, user).await;
-    let Read { inspection, shard, as_of } = read(app, &query(app, user, sender)?).await?;
+    let finds = |answer: &QueryResult| matches!(answer, QueryResult::Inspection(inspection) if inspection.account.is_some());
+    let Read { route, answer, as_of } = app
+        .read_or_stale(&query(app, user, sender)?, consistency, app.write_deadline(), finds)
+        .await?;
+    let inspection = inspection_in(answer)?;
     let Some(account) = &inspection.account else { return Err(unknown_user(&inspection)) };
 
     let tlog = match logged {
@@ -82,7 +93,7 @@ async fn diagnose(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<D
     };
     let mut diagnosis = Diagnosis {
         user: user.clone(),
-        shard,
+        shard: route.shard,
         now: app.now().to_seconds(),
         as_of,
         findings: Vec::new(),
@@ -129,38 +140,6 @@ fn query(app: &App, user: &UserId, sender: Option<&UserId>) -> Result<Query, Pro
         policy: app.policy,
         log_time: TimestampMs(0),
     })))
-}
-
-struct Read {
-    inspection: Inspection,
-    shard: ShardId,
-    /// Set if a replica has answered without a quorum.
-    as_of: Option<TimestampMs>,
-}
-
-/// Reads linearizably, and falls back to any replica if there is no quorum. A diagnosis must work
-/// during an outage, because that is when users call support.
-async fn read(app: &App, query: &Query) -> Result<Read, Problem> {
-    let error = match app.node.query(query, app.write_deadline()).await {
-        Ok(read) => {
-            let inspection = inspection_in(read.answer)?;
-            return Ok(Read { inspection, shard: read.shard, as_of: None });
-        }
-        Err(error @ SubmitError::NoQuorum { .. }) => error,
-        Err(error) => return Err(unanswered(&error)),
-    };
-
-    let read = app.node.query_any_replica(query, app.nearby_deadline()).await;
-    let read = read.map_err(|fault| unanswered(&SubmitError::Fault(fault)))?;
-    let read = read.ok_or_else(|| unanswered(&error))?;
-    match read.answer {
-        // A replica that lags may not know the user yet.
-        QueryResult::Inspection(inspection) if inspection.account.is_some() => {
-            let as_of = Some(read.as_of.unwrap_or_default());
-            Ok(Read { inspection: *inspection, shard: read.shard, as_of })
-        }
-        _ => Err(unanswered(&error)),
-    }
 }
 
 fn inspection_in(answer: QueryResult) -> Result<Inspection, Problem> {

@@ -41,7 +41,7 @@ impl Case {
         };
         let diagnosis = Diagnosis {
             user: UserId::new("bob").unwrap(),
-            shard: ShardId(0),
+            shard: oncekey_types::ShardId(0),
             now: NOW,
             as_of: None,
             findings: Vec::new(),

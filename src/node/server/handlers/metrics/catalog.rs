@@ -142,10 +142,16 @@ const BUNDLES_AND_DEVICES: &[Metric] = &[
     counter(
         "oncekey_publishes_superseded_total",
         &[],
-        "Publishes of which a part was left out, because a later write had decided it.",
+        "Publishes of which a part was left out, because a later write had decided it. Only cluster version 1 does that.",
         |scrape, out| out.value(scrape.app.metrics.superseded_publishes.total()),
+    ),
+    counter(
+        "oncekey_writes_old_total",
+        &[],
+        "Unsigned writes whose time was more than five minutes behind.",
+        |scrape, out| out.value(scrape.app.metrics.old_writes.total()),
     )
-    .advice("A few are late retries. For many, see the [runbook](../operate/runbook.md#stale-writes)."),
+    .advice("Unless a retry queue is draining, a backend's clock is behind; see the [runbook](../operate/runbook.md#stale-writes)."),
     counter("oncekey_events_total", &["event"], "Events sent to devices.", |scrape, out| {
         out.counters(Event::NAMES.into_iter().zip(&scrape.app.metrics.events))
     }),

@@ -93,7 +93,10 @@ async fn a_device_with_a_token_sets_a_key_that_ends_with_the_last_device() {
     world.node.ok(read("carol", 1)).await;
 
     world.node.ok(carol.unlink().bearer(&world.issuer.erase_token())).await;
-    world.node.ok(carol.publish(1).bearer(&token)).await;
+    world
+        .node
+        .ok(carol.publish(1).edit(|body| body["replace_identity_key"] = true.into()).bearer(&token))
+        .await;
     assert_eq!(world.node.send(read("carol", 1)).await.problem_code(), "access_key_invalid");
 }
 

@@ -378,10 +378,12 @@ async fn a_publish_that_is_replayed_changes_no_key() {
     world.node.ok(fetch.bearer(&world.issuer.token("alice"))).await;
 
     let [_, counts] = world.look().await;
+    let mut statuses = Vec::new();
     for write in writes {
-        world.node.ok(write).await;
+        statuses.push(world.node.send(write).await.status);
         assert_eq!(world.look().await[1], counts);
     }
+    assert_eq!(statuses, [409, 409, 200, 200]);
 }
 
 #[tokio::test]

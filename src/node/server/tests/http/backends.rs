@@ -50,7 +50,7 @@ async fn a_backend_makes_the_four_calls_with_or_without_an_issuer() {
             node.ok(request.bearer(BACKEND_KEY)).await;
         }
         assert_eq!(count().await, 404);
-        node.ok(Request::new("DELETE", carol.user_path()).bearer(BACKEND_KEY)).await;
+        node.ok(Request::erase(carol.user_path()).bearer(BACKEND_KEY)).await;
     }
 }
 
@@ -62,6 +62,27 @@ async fn a_retry_with_the_next_backend_key_gets_the_same_prekey() {
     let first = world.node.ok(fetch.clone().bearer(BACKEND_KEY)).await.json();
     let retry = world.node.ok(fetch.bearer(next)).await.json();
     assert_eq!(retry["bundles"], first["bundles"]);
+}
+
+#[tokio::test]
+async fn two_devices_of_a_sender_never_share_a_prekey_through_an_idempotency_key() {
+    let world = World::with(9, |_| {}).await;
+    let fetch = || {
+        Request::json("POST", world.bob.bundles_path(), &json!({})).header("Idempotency-Key", "1")
+    };
+    let for_alice = || fetch().bearer(BACKEND_KEY).header(ON_BEHALF_OF, "alice");
+    let for_device = |id| for_alice().header("Oncekey-On-Behalf-Of-Device", id);
+    let by_device = |id| fetch().bearer(&world.issuer.device_token("alice", id));
+
+    let mut ids = Vec::new();
+    for request in [for_device("1"), for_device("2"), by_device(3), by_device(1), for_alice()] {
+        let reply = world.node.ok(request).await.json();
+        ids.push(reply["bundles"][0]["one_time_prekeys"][0]["prekey"]["id"].clone());
+    }
+    assert_eq!(ids, [1, 2, 3, 1, 4]);
+
+    let unnamed = case("no sender", fetch().bearer(BACKEND_KEY), "idempotency_key_too_short");
+    world.refuse_all(vec![unnamed]).await;
 }
 
 #[tokio::test]
@@ -140,7 +161,7 @@ async fn a_backend_changes_nothing_of_a_user_whose_devices_sign() {
         ("its own registration", world.bob.register(1)),
         ("a new device", Device::new("bob", 2).publish(1)),
         ("a removal", world.bob.unlink()),
-        ("an erasure", Request::new("DELETE", world.bob.user_path())),
+        ("an erasure", Request::erase(world.bob.user_path())),
     ];
     let cases = requests.map(|(name, request)| {
         case(name, request.bearer(BACKEND_KEY), "request_signature_missing")

@@ -10,7 +10,8 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 use crate::support::{Device, Fixture, LONG, Reply, Request, config, eventually, http, until};
 
 /// A fetch whose head announces a body of 100 bytes.
-const HEAD: &str = "POST /v1/users/bob/bundles HTTP/1.1\r\nHost: test\r\nIdempotency-Key: k\r\n\
+const HEAD: &str = "POST /v1/users/bob/bundles HTTP/1.1\r\nHost: test\r\n\
+                    Idempotency-Key: 0123456789abcdef0123456789abcdef\r\n\
                     Content-Type: application/json\r\nContent-Length: 100\r\n\r\n";
 
 /// Sends `bytes`, and waits for the end of the connection.

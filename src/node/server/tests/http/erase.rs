@@ -1,8 +1,9 @@
 //! The erasure of a user.
 
+use oncekey_state_machine::ClusterVersion;
 use serde_json::json;
 
-use crate::support::{Device, Request, World, case};
+use crate::support::{Device, Request, World, case, libsignal::now_ms};
 
 fn erasure(world: &World) -> Request {
     Request::new("DELETE", world.bob.user_path())
@@ -66,7 +67,9 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
     let mut next = next_owner(&world);
     world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
     assert!(look().await[0]["installation"].as_u64() > registration);
-    world.node.ok(erase).await;
+    let retried = world.node.send(erase).await;
+    assert_eq!(retried.problem_code(), "idempotency_key_reused");
+    assert_eq!(retried.json()["next_installation"], look().await[0]["installation"]);
     world.node.refuse_all(old("request_signature_invalid"), look).await;
     world.node.ok(next.put_first_device_list().signed(&next).bearer(&token)).await;
     let fetched = world.node.ok(fetch("new")).await.json();
@@ -74,15 +77,39 @@ async fn no_old_request_brings_back_an_erased_user_or_harms_the_next_owner() {
 }
 
 #[tokio::test]
-async fn without_an_idempotency_key_each_request_is_a_new_erasure() {
+async fn neither_a_bare_request_nor_a_removal_without_its_device_erases_a_user() {
     let world = World::new().await;
-    let token = world.issuer.token("bob");
-    let erase = erasure(&world).bearer(&world.issuer.erase_token());
-    for _ in 0..2 {
-        assert_eq!(world.node.send(erase.clone()).await.status, 204);
+    let erasing = world.issuer.erase_token();
+    let now = now_ms();
+    let with = |rest: String| Request::erase(world.bob.user_path() + &rest).bearer(&erasing);
+    let cases = vec![
+        case("no time and no key", erasure(&world).bearer(&erasing), "idempotency_key_missing"),
+        case("the time of a removal", with(format!("?time={now}")), "malformed_query"),
+        case("both times", with(format!("?erasure_time={now}&time={now}")), "malformed_query"),
+        case("an empty time", with("?erasure_time=".to_owned()), "malformed_query"),
+        case("seconds", with(format!("?erasure_time={}", now / 1000)), "clock_skew"),
+        case("an empty device", with(format!("/devices/?time={now}")), "not_found"),
+        case("an empty segment", with(format!("/?time={now}")), "not_found"),
+    ];
+    world.refuse_all(cases).await;
+}
+
+#[tokio::test]
+async fn the_copy_of_an_erasure_with_a_time_spares_the_next_owner_under_each_cluster_version() {
+    for (version, status) in [(ClusterVersion::FIRST, 204), (ClusterVersion::SUPPORTED, 409)] {
+        let world = World::with(1, |config| config.node.supported_version = version).await;
+        let token = world.issuer.token("bob");
+        let path =
+            format!("{}?unknown=refuse&erasure_time={}", world.bob.user_path(), now_ms() + 1);
+        let erase = Request::new("DELETE", path).bearer(&world.issuer.erase_token());
+        for _ in 0..2 {
+            assert_eq!(world.node.send(erase.clone()).await.status, 204);
+        }
+
+        let mut next = next_owner(&world);
+        let register = next.register(1).edit(|body| body["time"] = (now_ms() + 1000).into());
+        world.node.ok(register.signed(&next).bearer(&token)).await;
+        assert_eq!(world.node.send(erase).await.status, status);
+        world.node.ok(Request::get(next.user_path()).bearer(&token)).await;
     }
-    let mut next = next_owner(&world);
-    world.node.ok(next.register(1).signed(&next).bearer(&token)).await;
-    world.node.ok(erase).await;
-    assert_eq!(world.node.send(Request::get(next.user_path()).bearer(&token)).await.status, 404);
 }

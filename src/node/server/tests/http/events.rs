@@ -183,7 +183,7 @@ async fn a_stream_ends_when_its_user_is_erased() {
     let header = format!("Authorization: Bearer {token}");
     let mut stream = Stream::open_with(&node, &phone, &header).await;
     stream.until("pool_low").await;
-    node.ok(Request::new("DELETE", phone.user_path()).bearer(&issuer.erase_token())).await;
+    node.ok(Request::erase(phone.user_path()).bearer(&issuer.erase_token())).await;
     stream.end().await;
 }
 

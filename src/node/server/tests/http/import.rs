@@ -91,7 +91,7 @@ async fn no_import_brings_back_an_erased_user() {
     let mut bob = Device::new("bob", 1);
     let first = line(&mut bob, 2);
     assert!(!is_repeated(&node, &first).await);
-    node.ok(Request::new("DELETE", bob.user_path())).await;
+    node.ok(Request::erase(bob.user_path())).await;
     for line in [first, line(&mut Device::new("bob", 2), 1)] {
         assert_eq!(import(&node, &line).await.problem_code(), "user_erased");
     }

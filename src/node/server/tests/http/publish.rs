@@ -182,7 +182,7 @@ async fn writes_from_a_retry_queue_undo_neither_a_reinstall_nor_a_removal_nor_an
     ];
     node.refuse_all(cases, async || count(&node, &bob).await).await;
 
-    for end in [bob.unlink(), Request::new("DELETE", bob.user_path())] {
+    for end in [bob.unlink(), Request::erase(bob.user_path())] {
         node.ok(end).await;
         assert_eq!(refusal(&node, refill.clone()).await, "stale_write -");
         assert_eq!(refusal(&node, bob.count()).await, "unknown_device -");
@@ -190,8 +190,53 @@ async fn writes_from_a_retry_queue_undo_neither_a_reinstall_nor_a_removal_nor_an
 }
 
 #[tokio::test]
-async fn a_late_publish_says_what_a_later_one_has_superseded_and_adds_the_rest() {
+async fn a_late_publish_is_refused_whole_and_succeeds_with_the_time_in_the_error() {
     let node = Fixture::start().await;
+    let now = now_ms();
+    let mut bob = Device::new("bob", 1);
+    let early = bob.signal_keys(1, 1);
+    let keys = bob.signal_keys(1, 1);
+    node.ok(at(now, bob.publish_body(&keys))).await;
+
+    let late = |time| at(time, bob.publish_body(&early));
+    let cases = [now - 5000, now].map(|time| case("a rotation", late(time), "stale_write"));
+    node.refuse_all(cases.into(), async || count(&node, &bob).await).await;
+
+    let time = node.send(late(now - 5000)).await.json()["time"].as_u64().unwrap();
+    assert_eq!(node.ok(late(time)).await.json()["added"], 2);
+    assert_eq!(count(&node, &bob).await["signed_prekey_id"], early["signed_prekey"]["id"]);
+}
+
+#[tokio::test]
+async fn a_refill_does_not_bring_back_a_removed_device_but_a_registration_does() {
+    let node = Fixture::start().await;
+    let now = now_ms();
+    let mut bob = Device::new("bob", 1);
+    node.ok(at(now, bob.publish(1))).await;
+    node.ok(bob.unlink_at(now + 1)).await;
+
+    let refill = at(now + 2, bob.publish(1));
+    let refused = node.send(refill.clone()).await.json();
+    assert_eq!((&refused["code"], &refused["last_write"]), (&json!("unknown_device"), &json!(now)));
+    node.ok(refill.edit(|body| body["replace_identity_key"] = true.into())).await;
+}
+
+#[tokio::test]
+async fn writes_from_a_clock_that_is_hours_behind_succeed_and_are_counted() {
+    let node = Fixture::start().await;
+    let mut bob = Device::new("bob", 1);
+    let behind = now_ms() - 3 * 3_600_000;
+    node.ok(at(behind, bob.publish(1))).await;
+    node.ok(bob.unlink_at(behind)).await;
+    node.ok(bob.unlink_at(now_ms() - 60_000)).await;
+
+    assert_eq!(node.metric("oncekey_writes_old_total").await, 2.0);
+}
+
+#[tokio::test]
+async fn the_first_cluster_version_says_what_it_has_left_out_of_a_late_publish() {
+    let first = oncekey_state_machine::ClusterVersion::FIRST;
+    let node = Fixture::start_with(|config| config.node.supported_version = first).await;
     let now = now_ms();
     let mut bob = Device::new("bob", 1);
     let early = bob.signal_keys(1, 1);
@@ -203,12 +248,12 @@ async fn a_late_publish_says_what_a_later_one_has_superseded_and_adds_the_rest()
     let pointers = ["/signed_prekey", "/pools/1/last_resort", "/pools/1/one_time_prekeys"];
     assert_eq!(reply["superseded"], json!(pointers.map(|at| json!({"pointer": at, "time": now}))));
     assert_eq!(reply["added"], 1);
-
     assert_eq!(node.metric("oncekey_publishes_superseded_total").await, 1.0);
 
-    // A restored phone has the early keys again.
-    node.ok(at(now + 1, bob.publish_body(&early))).await;
-    assert_eq!(count(&node, &bob).await["signed_prekey_id"], early["signed_prekey"]["id"]);
+    // It takes any idempotency key, and an erasure without one.
+    node.ok(Request::json("POST", bob.bundles_path(), &json!({})).header("Idempotency-Key", "1"))
+        .await;
+    node.ok(Request::new("DELETE", bob.user_path())).await;
 }
 
 #[tokio::test]

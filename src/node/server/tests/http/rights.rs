@@ -157,7 +157,11 @@ async fn a_stolen_device_token_does_not_make_its_user_one_whose_devices_sign() {
         assert_eq!(reply.problem_code(), "account_uses_tokens");
     }
 
-    node.ok(phone.publish(1).bearer(&token)).await;
+    node.ok(phone
+        .publish(1)
+        .edit(|body| body["replace_identity_key"] = true.into())
+        .bearer(&token))
+        .await;
     let fetch = Request::fetch(phone.bundles_path(), "k", &json!({}));
     let fetched = node.ok(fetch.bearer(&issuer.token(bob.user.as_str()))).await.json();
     assert_eq!(fetched["bundles"][0]["one_time_prekeys"][0]["status"], "issued", "{fetched}");

@@ -88,8 +88,11 @@ impl<'a> Directory<'a> {
     ) -> Flow<'a, TrustRecord, ListError> {
         Box::pin(async move {
             let began = self.core.now();
-            let get =
-                |credentials| Call::new(Method::Get, path::user(user), Bytes::new(), credentials);
+
+            // A stale list is signed too, and the trust record refuses one that is older than ours.
+            let get = |credentials| {
+                Call::new(Method::Get, path::user(user), Bytes::new(), credentials).allowing_stale()
+            };
             let (lookup, response) = match self.call::<User>(lookups, get, on_refusal).await {
                 Ok(answered) => answered,
                 Err(error) => {

@@ -202,7 +202,8 @@ pub(super) async fn remove_earlier_installation(core: &Core) -> Result<(), CallE
 }
 
 /// Sends the `call` for a write at this `time`. If the servers refuse it with one of the codes in
-/// `corrected`, sends it once more with the time that they name. Returns the time of the write.
+/// `corrected`, sends it once more with the time that they name, unless an attempt may have been
+/// applied. Returns the time of the write.
 pub(super) async fn call_with_time(
     core: &Core,
     time: TimestampMs,
@@ -212,6 +213,7 @@ pub(super) async fn call_with_time(
     let Err(error) = core.transport.call::<()>(&call(time)).await else { return Ok(time) };
 
     let problem = error.refusal().filter(|problem| corrected.contains(&problem.code));
+    let problem = problem.filter(|_| !error.attempts().may_be_applied());
     let Some(time) = problem.and_then(|problem| problem.extensions.time) else { return Err(error) };
     core.transport.call::<()>(&call(time)).await?;
     Ok(time)

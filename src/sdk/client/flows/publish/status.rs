@@ -176,8 +176,8 @@ pub(super) async fn unchecked_own_user(core: &Core) -> Result<Option<User>, Writ
     }
 }
 
-/// Reads this device's own user. The answer is neither checked nor pinned, and may come from a
-/// node without a quorum.
+/// Reads this device's own user. The answer is neither checked nor pinned, so we do not ask for a
+/// stale one. Under the first cluster version it may be stale all the same.
 pub(super) async fn get_own_user(core: &Core) -> Result<User, CallError> {
     let user = core.user();
     let call = Call::new(Method::Get, path::user(user), Bytes::new(), Credentials::Token);

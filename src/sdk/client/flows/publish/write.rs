@@ -248,8 +248,8 @@ impl Writer<'_> {
             Err(error) => return self.handle_failure(state, write, error).await,
         };
 
-        // If a later write has superseded this one, it must be from another process of this key
-        // store. Otherwise another copy is in use, and this one's signed prekey is not published.
+        // The first cluster version leaves out what a later write has superseded. That write must be
+        // from another process of this key store, or else another copy is in use.
         let later = published.superseded.iter().map(|part| part.time).max();
         if later > Some(self.core.state().await?.written()) {
             self.record_outcome(write, WriteOutcome::Refused).await?;
@@ -300,7 +300,16 @@ impl Writer<'_> {
             return Err(error.into());
         };
         let is_out_of_date = match code {
-            Code::StaleWrite | Code::ClockSkew | Code::DeviceListOutOfOrder => true,
+            Code::ClockSkew | Code::DeviceListOutOfOrder => true,
+            Code::StaleWrite => {
+                // The later write may be from another copy of this key store, which a write with a
+                // new time would hide.
+                if matches!(write.kind, WriteKind::Rotate | WriteKind::Replenish) {
+                    status::of_this_installation(self.core).await?;
+                }
+                // If an attempt was applied, a new one could undo the removal that has followed it.
+                !error.attempts().may_be_applied()
+            }
             // The cluster was restored from a backup. Adopt its epoch, and retry only if that
             // differs from the epoch that was just refused.
             Code::EpochChanged => {

@@ -4,6 +4,9 @@
 //! the fetch, so that both take one round trip. If the bundles do not match the list, it is looked
 //! up again. Then the [`Gate`], which reads the user's trust record, must allow each device.
 //! Finally the bundle's signatures must be valid, and its signed prekey must not have expired.
+//!
+//! Each device must be on the newest signed list that we know, so a fetch accepts stale bundles
+//! while the servers have no quorum.
 
 use futures_util::{FutureExt as _, future::try_join};
 use oncekey_api::{
@@ -238,7 +241,7 @@ impl<'a> Fetcher<'a> {
         let post = |credentials| {
             let call =
                 Call::new(Method::Post, path::user_bundles(&user), body.clone(), credentials);
-            self.with_idempotency_key(call, &request)
+            self.with_idempotency_key(call.allowing_stale(), &request)
         };
 
         let lookups = self.directory.gate(&user).await?.lookups(&[]);
@@ -260,7 +263,8 @@ impl<'a> Fetcher<'a> {
         );
         let body =
             json(&FetchMany { users, kinds: KINDS.to_vec(), require_opk: first.require_opk });
-        let call = Call::new(Method::Post, path::BUNDLES.to_owned(), body, Credentials::Token);
+        let call = Call::new(Method::Post, path::BUNDLES.to_owned(), body, Credentials::Token)
+            .allowing_stale();
 
         let idempotency_key = first.idempotency_key.clone();
         match self.core.transport.call(&self.with_idempotency_key(call, first)).await {

@@ -92,6 +92,22 @@ async fn a_false_time_in_refusals_causes_no_alarm_and_hides_no_later_copy() {
 }
 
 #[tokio::test]
+async fn only_a_first_attempt_is_repeated_with_the_time_from_its_refusal() {
+    let world = World::new();
+    let bob = world.published("bob", 1).await;
+    let refusal = refusal_with(Code::StaleWrite, world.clock.now().0 + 5000);
+
+    world.server.after(1, Fault::RefuseRetry(refusal.clone()));
+    bob.rotate().await.unwrap_err();
+    assert_eq!(signed_prekey(&bob).await, 1);
+
+    world.server.after(1, Fault::Refuse(refusal));
+    bob.rotate().await.unwrap();
+    assert!(signed_prekey(&bob).await > 1);
+    assert_in_step(&world, &bob).await;
+}
+
+#[tokio::test]
 async fn a_device_recovers_after_a_liar_has_acknowledged_a_write_with_a_huge_time() {
     let world = World::new();
     let bob = world.published("bob", 1).await;

@@ -23,7 +23,7 @@ impl User {
             }
             self.check_import(command.device)?;
         } else {
-            self.check_time(command, old, context.epoch)?;
+            self.check_time(command, old, context)?;
         }
 
         let old = old.cloned();
@@ -36,6 +36,10 @@ impl User {
         if !old.as_ref().is_some_and(|old| old.is_author_of(command)) {
             evicted = self.check_installation(command, old.as_ref(), context)?;
             self.install(command, old.as_ref(), context);
+        } else if old.is_some_and(|old| old.info.registration_id.is_none())
+            && !context.is_first_version
+        {
+            self.check_registration_id_has_not_ended(command)?;
         }
 
         if let Some(list) = command.device_list() {
@@ -45,17 +49,23 @@ impl User {
             self.put(list);
         }
         let published = self.take_prekeys(command, context)?;
+        if !context.is_first_version {
+            let dropped = &waiting - &self.waiting();
+            let device = self.devices.get_mut(&command.device).expect("is registered");
+            for upload in command.pools.iter().filter(|upload| has_any(upload, &dropped)) {
+                device.pool_mut(upload.kind).overwritten = command.time.next();
+            }
+        }
 
         if let Some(id) = evicted {
-            let last_write = self.devices[&id].last_write();
-            self.end_installation(id, last_write);
-            self.add_ending(id, last_write);
+            self.add_ending(id, self.devices[&id].after_writes());
+            self.end_installation(id, self.devices[&id].last_write(), context);
             self.events.push("a device is evicted");
         }
 
         let dropped = &waiting - &self.waiting();
-        let mut brought = command.pools.iter().flat_map(|pool| &pool.one_time_prekeys);
-        if brought.any(|prekey| dropped.contains(&prekey.key)) {
+        let is_retry_barred = !context.is_first_version && evicted.is_none();
+        if !is_retry_barred && command.pools.iter().any(|upload| has_any(upload, &dropped)) {
             self.events.push(DROPS_OWN_KEY);
         }
         Ok(Outcome::Published(published))
@@ -84,14 +94,44 @@ impl User {
 
         let new = as_listed(command);
         check_signer(by, &new)?;
-        match self.former.iter().rfind(|(keys, _)| *keys == new) {
-            Some(&(_, last_write)) => Err(Refusal::DeviceWasRemoved { last_write }),
+        match self.former.iter().rfind(|former| former.keys == new) {
+            Some(&Former { last_write, .. }) => Err(Refusal::DeviceWasRemoved { last_write }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_registration_id_has_not_ended(&self, command: &PublishKeys) -> Result<(), Refusal> {
+        let is_refill = command.mode != PublishMode::ReplaceIdentity && command.signed.is_none();
+        let has_id = |former: &&Former| {
+            former.registration_id.is_some_and(|id| Some(id) == command.registration_id)
+        };
+        let mut ended = self.former.iter().filter(|former| former.keys == as_listed(command));
+        match ended.rfind(has_id).filter(|_| is_refill) {
+            Some(&Former { last_write, .. }) => Err(Refusal::DeviceWasRemoved { last_write }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_may_return(&self, command: &PublishKeys) -> Result<(), Refusal> {
+        if command.mode == PublishMode::ReplaceIdentity || command.signed.is_some() {
+            return Ok(());
+        }
+
+        let new = as_listed(command);
+        let is_author = |former: &&Former| match command.registration_id {
+            Some(id) => former.keys == new && former.registration_id.is_none_or(|old| old == id),
+            None => {
+                former.keys.device == new.device && former.keys.identity_key == new.identity_key
+            }
+        };
+        match self.former.iter().rfind(is_author) {
+            Some(&Former { last_write, .. }) => Err(Refusal::DeviceWasRemoved { last_write }),
             None => Ok(()),
         }
     }
 
     fn check_import(&self, id: DeviceId) -> Result<(), Refusal> {
-        let is_former = self.former.iter().any(|(keys, _)| keys.device == id);
+        let is_former = self.former.iter().any(|former| former.keys.device == id);
         if self.devices.contains_key(&id) {
             Err(Refusal::ImportOfExistingDevice)
         } else if !self.erased.erasures.is_empty() {
@@ -107,14 +147,18 @@ impl User {
         &self,
         command: &PublishKeys,
         old: Option<&Device>,
-        epoch: Epoch,
+        context: &Context,
     ) -> Result<(), Refusal> {
         let PublishKeys { device: id, time, .. } = *command;
-        not_before(time, TimestampMs(epoch.0), LaterEvent::Restore)?;
         let removed = if old.is_some() { self.removed(id) } else { self.ended(id) };
-        not_before(time, removed, LaterEvent::Removal)?;
+        let removal = (LaterEvent::Removal, removed);
 
-        let Some(stored) = self.devices.get(&id) else { return Ok(()) };
+        let Some(stored) = self.devices.get(&id) else {
+            return context.check_order(time, &[removal]);
+        };
+        let has_returned = self.former.iter().any(|former| {
+            former.keys == stored.keys && former.registration_id == stored.remembered_id()
+        });
         let is_named = command.mode != PublishMode::Update
             && command.registration_id == stored.info.registration_id;
         let new = as_listed(command);
@@ -124,12 +168,20 @@ impl User {
             if is_related { stored.reinstalled.next() } else { TimestampMs(0) }
         } else if !stored.is_author_of(command) {
             stored.registered().max(stored.reinstalled).next()
-        } else if is_named {
+        } else if is_named && (context.is_first_version || !has_returned) {
             TimestampMs(0)
         } else {
             stored.reinstalled
         };
-        not_before(time, earliest, LaterEvent::Installation)
+
+        let mut checked =
+            context.check_order(time, &[removal, (LaterEvent::Installation, earliest)]);
+        if let Err(Refusal::StaleWrite { earliest, .. }) = &mut checked
+            && old.is_some_and(|old| old.is_author_of(command) && !context.is_first_version)
+        {
+            *earliest = stored.after_writes().max(*earliest);
+        }
+        checked
     }
 
     /// Checks that `command` may begin an installation, and returns the device that must make room.
@@ -137,7 +189,7 @@ impl User {
         &self,
         command: &PublishKeys,
         old: Option<&Device>,
-        &Context { wall, policy, bounds, .. }: &Context,
+        &Context { wall, policy, bounds, is_first_version, .. }: &Context,
     ) -> Result<Option<DeviceId>, Refusal> {
         let new = as_listed(command);
         let has_other_identity = old.is_some_and(|old| old.keys.identity_key != new.identity_key);
@@ -150,6 +202,9 @@ impl User {
         }
         if let Some(signed) = &command.signed {
             self.may_register(&signed.by, &new, old)?;
+        }
+        if !is_first_version {
+            self.check_may_return(command)?;
         }
 
         let limit = bounds.devices_per_user;
@@ -174,7 +229,7 @@ impl User {
     fn install(&mut self, command: &PublishKeys, old: Option<&Device>, context: &Context) {
         let PublishKeys { device: id, time, .. } = *command;
         if let Some(stored) = self.devices.get(&id) {
-            self.end_installation(id, stored.last_write());
+            self.end_installation(id, stored.last_write(), context);
             self.events.extend(old.is_none().then_some("an id is reclaimed"));
         }
 
@@ -183,6 +238,8 @@ impl User {
         self.signs = Some(command.signed.is_some());
 
         let has_predecessor = old.is_some() || self.ended(id) > TimestampMs(0);
+        let after_old = old.filter(|_| !context.is_first_version).map(Device::after_writes);
+        let began = after_old.map_or(time, |after_old| after_old.max(time));
         let info = DeviceInfo {
             identity_key: command.identity_key.clone(),
             registration_id: None,
@@ -194,9 +251,10 @@ impl User {
             info,
             installation,
             first: old.map_or((installation, time), |old| old.first),
-            reinstalled: if has_predecessor { time } else { TimestampMs(0) },
+            reinstalled: if has_predecessor { began } else { TimestampMs(0) },
             inherited: old.map(Device::registered).unwrap_or_default(),
             writes: Vec::new(),
+            first_version_writes: 0,
             pools: Vec::new(),
             signed_at: context.wall,
             active: context.wall.to_seconds(),
@@ -207,23 +265,25 @@ impl User {
     pub(super) fn remove(
         &mut self,
         command: &RemoveDevice,
-        epoch: Epoch,
+        context: &Context,
     ) -> Result<Outcome, Refusal> {
         let RemoveDevice { device: id, time, ref by, .. } = *command;
         self.may_remove(command)?;
-        self.add_ending(id, time);
+        self.add_ending(id, time.next());
         let Some(device) = self.devices.get(&id) else { return Ok(Outcome::DeviceRemoved) };
 
         let is_by_itself = by.signer.as_ref().is_some_and(|signer| signer.device == id);
         let (_, first) = device.first;
         let registered = device.registered();
         let earliest = if self.signs == Some(true) && !is_by_itself { first } else { registered };
-        not_before(time, TimestampMs(epoch.0), LaterEvent::Restore)?;
-        not_before(time, earliest, LaterEvent::Installation)?;
+        context.check_order(time, &[(LaterEvent::Installation, earliest)])?;
 
         let last_write = device.last_write();
-        self.end_installation(id, if is_by_itself { last_write.max(time) } else { last_write });
-        self.add_ending(id, registered);
+        let last_write = if is_by_itself { last_write.max(time) } else { last_write };
+        let ending =
+            if context.is_first_version { registered.next() } else { device.after_writes() };
+        self.end_installation(id, last_write, context);
+        self.add_ending(id, ending);
 
         if by.token == Token::Operator && by.signer.is_none() && self.devices.is_empty() {
             self.signs = None;
@@ -235,15 +295,16 @@ impl User {
         Ok(Outcome::DeviceRemoved)
     }
 
-    fn end_installation(&mut self, id: DeviceId, last_write: TimestampMs) {
+    fn end_installation(&mut self, id: DeviceId, last_write: TimestampMs, context: &Context) {
         let device = self.devices.remove(&id).expect("is registered");
         self.account_key_reset.take_if(|reset| reset.device == id);
-        self.former.push((device.keys, last_write));
+        let registration_id = device.remembered_id().filter(|_| !context.is_first_version);
+        self.former.push(Former { keys: device.keys, registration_id, last_write });
     }
 
-    /// Refuses all writes for the device `id` up to this `time`.
+    /// Refuses all writes for the device `id` from before this `time`.
     fn add_ending(&mut self, id: DeviceId, time: TimestampMs) {
-        self.endings.push((Some(id), time.next().max(self.ended(id))));
+        self.endings.push((Some(id), time.max(self.ended(id))));
     }
 
     /// When the last device with this id was removed.
@@ -268,13 +329,28 @@ impl Device {
             && command.authentication().is_none_or(|new| new.key == self.keys.authentication_key)
     }
 
+    /// The registration id by which it is known after it has ended.
+    fn remembered_id(&self) -> Option<SignalRegistrationId> {
+        self.info.registration_id.filter(|_| self.keys.authentication_key.0.is_empty())
+    }
+
     /// When it has last registered, or would have if it had been removed.
     fn registered(&self) -> TimestampMs {
         let has_token = |write: &PublishKeys| {
             write.signed.as_ref().is_none_or(|signed| signed.by.token != Token::Missing)
         };
-        self.latest(|write| is_complete(write) && has_token(write)).max(self.inherited)
+        let would_register = |(position, write): &(usize, &PublishKeys)| {
+            let may_return = write.mode == PublishMode::ReplaceIdentity || write.signed.is_some();
+            let is_allowed = may_return || *position < self.first_version_writes.max(1);
+            is_allowed && is_complete(write) && has_token(write)
+        };
+        let registrations = self.writes.iter().enumerate().filter(would_register);
+        registrations.map(|(_, write)| write.time).fold(self.inherited, TimestampMs::max)
     }
+}
+
+fn has_any(upload: &PoolUpload, keys: &BTreeSet<ByteString>) -> bool {
+    upload.one_time_prekeys.iter().any(|prekey| keys.contains(&prekey.key))
 }
 
 /// Whether `command` has all that a new installation needs.

@@ -157,7 +157,9 @@ impl Model {
             let device = user.devices.get_mut(&id).expect("was found");
             let mut pop = |kind: PreKeyKind| {
                 if gives(id, kind) {
-                    let (prekey, _) = device.pool_mut(kind).keys.remove(0);
+                    let pool = device.pool_mut(kind);
+                    let (prekey, added) = pool.keys.remove(0);
+                    pool.taken.push((prekey.clone(), added));
                     user.handed_out.insert(prekey.key.clone());
                     OneTimePreKeyResult::Issued(prekey)
                 } else if has(id, kind) {

@@ -7,6 +7,7 @@ use super::*;
 /// A publish that is being carried out.
 struct Publishing<'a> {
     time: TimestampMs,
+    is_first_version: bool,
     device: &'a mut Device,
     handed_out: &'a BTreeSet<ByteString>,
     /// The keys that waited in any pool of the user when the publish began, and those that it adds.
@@ -24,6 +25,7 @@ impl User {
     ) -> Result<Published, Refusal> {
         let mut publishing = Publishing {
             time: command.time,
+            is_first_version: context.is_first_version,
             pooled: self.waiting(),
             device: self.devices.get_mut(&command.device).expect("is registered"),
             handed_out: &self.handed_out,
@@ -42,6 +44,7 @@ impl User {
         device.info.registration_id = command.registration_id.or(device.info.registration_id);
         device.active = context.wall.to_seconds();
         device.writes.push(command.clone());
+        device.first_version_writes += usize::from(context.is_first_version);
         Ok(Published { pools: device.summaries(false), ..reply })
     }
 }
@@ -49,6 +52,29 @@ impl User {
 impl Publishing<'_> {
     fn supersede(&mut self, part: PublishPart, by: TimestampMs) {
         self.reply.superseded.push(Superseded { part, by });
+    }
+
+    /// Later cluster versions refuse a publish that is `late`.
+    fn refuse_if(&self, late: bool) -> Result<(), Refusal> {
+        let time = self.time;
+        let earliest = self.device.after_writes().max(time.next());
+        let refusal = Refusal::StaleWrite { time, earliest, event: LaterEvent::PreKeys };
+        if late && !self.is_first_version { Err(refusal) } else { Ok(()) }
+    }
+
+    /// The time of the pool's latest replacement. Under later cluster versions, one that is no
+    /// later than the installation does not count.
+    fn replaced(&self, kind: PreKeyKind) -> TimestampMs {
+        let counts = |(position, write): &(usize, &PublishKeys)| {
+            write.pools.iter().any(|pool| pool.kind == kind && pool.replace)
+                && (*position < self.device.first_version_writes || write.time > self.began())
+        };
+        let replacements = self.device.writes.iter().enumerate().filter(counts);
+        replacements.map(|(_, write)| write.time).max().unwrap_or_default()
+    }
+
+    fn began(&self) -> TimestampMs {
+        self.device.first.1.max(self.device.reinstalled)
     }
 
     fn is_one_time(&self, key: &ByteString) -> bool {
@@ -79,6 +105,7 @@ impl Publishing<'_> {
         let differs = old.as_ref().is_none_or(|old| old.id != new.id || old.key != new.key);
 
         let by = self.device.latest(|write| write.signed_prekey.is_some());
+        self.refuse_if(by >= self.time && old.is_some_and(|old| old != *new))?;
         if by > self.time {
             if differs {
                 self.supersede(part, by);
@@ -108,6 +135,8 @@ impl Publishing<'_> {
         info.last_resort.push(new.clone());
 
         let by = self.latest_upload(new.kind, |other| other.last_resort.is_some());
+        let has_other = differs && self.device.last_resort_id(new.kind).is_some();
+        self.refuse_if(by >= self.time && has_other)?;
         if by > self.time {
             if differs {
                 self.supersede(part, by);
@@ -136,9 +165,10 @@ impl Publishing<'_> {
         let has_pool = old.is_some() || upload.prekeys().count() > 0;
         let mut stored = old.unwrap_or(Pool { kind, ..Pool::default() });
 
-        let by = self.latest_upload(kind, |other| other.replace).max(stored.overwritten);
+        let by = self.replaced(kind).max(stored.overwritten);
         let is_superseded = by > time;
         if is_superseded && (upload.replace || !upload.one_time_prekeys.is_empty()) {
+            self.refuse_if(true)?;
             self.supersede(PublishPart::OneTimePreKeys { pool }, by);
         }
         let is_replaced = |added| upload.replace && !is_superseded && added < time;
@@ -174,6 +204,15 @@ impl Publishing<'_> {
         }
 
         let is_overwritten = |id| self.device.has_id(kind, id) && new_ids.contains(&id);
+        let later = || stored.taken.iter().chain(&stored.keys).filter(|(_, added)| *added >= time);
+        self.refuse_if(later().any(|(prekey, _)| is_overwritten(prekey.id)))?;
+        let is_spared = |(prekey, _): &(OneTimePreKey, TimestampMs)| {
+            let is_same = |other: &OneTimePreKey| other.id == prekey.id && other.key == prekey.key;
+            !upload.one_time_prekeys.iter().any(is_same)
+        };
+        self.refuse_if(upload.replace && later().any(is_spared))?;
+
+        let before = stored.keys.clone();
         let is_dropped = |(prekey, added): &(OneTimePreKey, TimestampMs)| {
             is_replaced(*added) || is_overwritten(prekey.id)
         };
@@ -185,9 +224,10 @@ impl Publishing<'_> {
             }
         }
 
+        let key_time = if self.is_first_version { time } else { time.max(self.began()) };
         for (_, added) in stored.keys.iter_mut().filter(|(prekey, _)| resent.contains(&&prekey.key))
         {
-            *added = time.max(*added);
+            *added = key_time.max(*added);
         }
 
         let count = stored.keys.len() as u32;
@@ -195,8 +235,11 @@ impl Publishing<'_> {
         if count + given > limit {
             return Err(Refusal::PoolFull { kind: upload.kind, count, given, limit });
         }
+        if given > 0 || stored.keys != before {
+            self.forget_taken(&mut stored);
+        }
         if given > 0 {
-            stored.keys.extend(entering.into_iter().map(|prekey| (prekey, time)));
+            stored.keys.extend(entering.into_iter().map(|prekey| (prekey, key_time)));
             stored.filled = count + given;
             stored.uploads += 1;
             stored.is_rationed = upload.rationed;
@@ -205,6 +248,18 @@ impl Publishing<'_> {
             *self.device.pool_mut(kind) = stored;
         }
         Ok(())
+    }
+
+    /// A publish that changes the `pool` forgets the handed-out keys of much earlier ones.
+    fn forget_taken(&mut self, pool: &mut Pool) {
+        pool.taken.retain(|_| !self.is_first_version);
+        while let Some(&(_, added)) = pool.taken.first()
+            && self.time.0 > added.0 + 120_000
+        {
+            pool.taken.remove(0);
+            pool.overwritten = pool.overwritten.max(added.next());
+            self.events.push("a handed-out key is forgotten");
+        }
     }
 
     /// The time of a later publish that has given the id of `prekey` to another key, if any.
@@ -219,7 +274,8 @@ impl Publishing<'_> {
             return Ok(None);
         }
 
-        let mut later = pool.keys.iter().filter(|(_, added)| *added > self.time);
+        let mut later =
+            pool.keys.iter().filter(|(_, added)| self.is_first_version && *added > self.time);
         let later = later.rfind(|(other, _)| other.id == prekey.id);
         if let Some(&(_, by)) = later.filter(|(other, _)| other.key != prekey.key) {
             return Ok(Some(by));
@@ -231,7 +287,7 @@ impl Publishing<'_> {
         let by = self.latest_upload(pool.kind, |other| other.last_resort.is_some());
         if !may_enter || !has_id {
             Ok(None)
-        } else if by > self.time {
+        } else if self.is_first_version && by > self.time {
             Ok(Some(by))
         } else {
             Err(Refusal::IdOfLastResort { part, id: prekey.id })

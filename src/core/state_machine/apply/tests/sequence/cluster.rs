@@ -251,6 +251,8 @@ impl Cluster {
     /// A command of a split or a sweep arrives again, and changes nothing.
     pub(super) fn send_again(&mut self, back: usize) {
         let Some((shard, command)) = self.sent.iter().nth_back(back).cloned() else { return };
+        // Any batch deletes the expired retries that earlier ones have left.
+        self.apply(shard, 0, Vec::new());
         let before = self.shards[shard].replicas.digest();
         self.apply(shard, 0, vec![command]);
         assert_eq!(self.shards[shard].replicas.digest(), before, "a duplicate has an effect");

@@ -52,9 +52,16 @@ impl Run {
             }
             Act::Deliver(_) if self.delayed.is_empty() => return None,
             Act::Deliver(which) => self.delayed.remove(which.index(self.delayed.len())),
-            Act::Erase { user, by } => {
+            Act::Erase { user, by, skew_ms } => {
                 let idempotency_key = self.commands.len().to_string().parse().unwrap();
-                Command::Erase(Erase { user: user_id(USERS[user]), idempotency_key, by })
+                let erase = Erase { user: user_id(USERS[user]), idempotency_key, by };
+                match skew_ms.filter(|_| self.model.version > ClusterVersion::FIRST) {
+                    Some(skew_ms) => Command::EraseAt(
+                        erase,
+                        TimestampMs(self.date.saturating_add_signed(skew_ms)),
+                    ),
+                    None => Command::Erase(erase),
+                }
             }
             Act::Fetch { user, ref devices, ref kinds, caller, idempotency_key, require } => {
                 // Only within a shard is it noticed that an idempotency key is used for two users.

@@ -58,6 +58,8 @@ pub(super) enum Act {
     Erase {
         user: usize,
         by: Token,
+        /// How far its time is ahead, if it has one.
+        skew_ms: Option<i64>,
     },
     Fetch {
         user: usize,
@@ -321,7 +323,8 @@ fn act() -> impl Strategy<Value = Act> {
     let erasure = (0..USERS.len(), select(vec![Token::Operator, Token::Backend]));
     prop_oneof![
         28 => write, 14 => fetch, 3 => any::<Index>().prop_map(Act::Deliver),
-        1 => erasure.prop_map(|(user, by)| Act::Erase { user, by }),
+        1 => (erasure, option::of(-20_000..2_000i64))
+            .prop_map(|((user, by), skew_ms)| Act::Erase { user, by, skew_ms }),
         7 => (0usize..16, weighted(0.3)).prop_map(|(back, varies)| Act::Again { back, varies }),
     ]
 }

@@ -31,9 +31,14 @@ impl Request {
         Self::new(method, target).body(body.to_string())
     }
 
-    /// A fetch under the idempotency key `key`.
+    /// A fetch under the idempotency key `key`, which is padded so that it needs no named sender.
     pub(crate) fn fetch(target: impl Into<String>, key: &str, body: &Value) -> Self {
-        Self::json("POST", target, body).header("Idempotency-Key", key)
+        Self::json("POST", target, body).header("Idempotency-Key", &format!("{key:-<22}"))
+    }
+
+    /// A new erasure of the user at this path.
+    pub(crate) fn erase(user_path: impl Into<String>) -> Self {
+        Self::new("DELETE", user_path).header("Idempotency-Key", &rand::random::<u64>().to_string())
     }
 
     /// Sets a body that is declared as JSON, whatever it is.
