@@ -37,7 +37,9 @@ async fn fetch(endpoint: &str, token: &str, on_behalf_of: Option<&str>) -> Resul
     let http = Http::default().authorized(Some(token.parse::<Token>()?.bearer()?));
     let url = format!("{endpoint}{}", path::user_bundles(&BOB.parse()?));
     let mut headers = vec![(header::IDEMPOTENCY_KEY, "first")];
-    headers.extend(on_behalf_of.map(|user| (header::ON_BEHALF_OF, user)));
+    if let Some(user) = on_behalf_of {
+        headers.extend([(header::ON_BEHALF_OF, user), (header::ON_BEHALF_OF_DEVICE, "1")]);
+    }
     http.json(Method::POST, &url, &headers, &json!({})).await
 }
 

@@ -3,7 +3,12 @@
 use anyhow::{Context, Result, ensure};
 
 /// The intended breaks since the last release. A release empties this list.
-pub(super) const INTENDED: &[Break] = &[];
+pub(super) const INTENDED: &[Break] = &[Break {
+    // It expects 200 for a late registration, of which 0.1.0 left out a part.
+    test: "released::its_example_backend_moves_in_from_postgresql",
+    error: "409 !== 200",
+    upgrade_step: "Repeat a first attempt that gets 409 `stale_write`",
+}];
 
 /// The heading in the changelog below which the upgrade steps of a version stand.
 const HEADING: &str = "### Upgrade steps\n";

@@ -4,8 +4,13 @@ import time
 
 import schemathesis
 
-# The part of the request in which each write has its time.
-PARTS = {"publish_keys": "body", "put_access_key": "body", "remove": "query"}
+# The part of the request in which each write has its time, and the name of that.
+TIMES = {
+    "publish_keys": ("body", "time"),
+    "put_access_key": ("body", "time"),
+    "remove": ("query", "time"),
+    "erase": ("query", "erasure_time"),
+}
 ON_BEHALF_OF = "oncekey-on-behalf-of"
 ON_BEHALF_OF_DEVICE = "oncekey-on-behalf-of-device"
 
@@ -14,9 +19,9 @@ ON_BEHALF_OF_DEVICE = "oncekey-on-behalf-of-device"
 def before_call(context, case, kwargs):
     # The time of a write must be about now. A request that violates its schema keeps its time,
     # which may be the violation.
-    part = PARTS.get(case.operation.definition.raw["operationId"])
+    part, name = TIMES.get(case.operation.definition.raw["operationId"], (None, None))
     if part and case.meta.generation.mode.is_positive:
-        setattr(case, part, {**getattr(case, part), "time": time.time_ns() // 1_000_000})
+        setattr(case, part, {**(getattr(case, part) or {}), name: time.time_ns() // 1_000_000})
 
     # The description calls an epoch an int64, but a node reads any u64. So an epoch that is meant
     # to be too large must exceed that, too.
