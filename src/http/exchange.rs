@@ -219,8 +219,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Returns whether `failure` is that of a node of release 0.1, to which an operator may go back.
-    /// It refuses the query that allows stale replies, and sends them without being asked.
+    /// Returns whether `failure` is that of a node of release 0.1, to which an operator may go
+    /// back. It refuses the query that allows stale replies, and sends them without being asked.
     fn stop_asking_for_stale(&mut self, failure: &AttemptFailure) -> bool {
         let AttemptFailure::Problem(problem) = failure else { return false };
         problem.code == Code::MalformedQuery && std::mem::take(&mut self.asks_for_stale)

@@ -90,7 +90,7 @@ podAnnotations: {}
 service:
   type: LoadBalancer
   annotations: {}
-  # Nodes without a quorum are not ready, but they still serve bundles without one-time prekeys.
+  # Nodes without a quorum are not ready, but they still serve stale bundles to those who ask.
   # Turn this off if no load balancer in front of the Service checks /healthz.
   publishNotReadyAddresses: true
 

@@ -371,6 +371,19 @@ impl Clients {
         reply.map(drop).with_context(|| format!("a write of {caller} was refused"))
     }
 
+    /// Sends a write that later ones have overtaken, and that may be refused for its time.
+    async fn write_late(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
+        let caller = caller_of(device)?;
+        while let Err(error) = self.nodes(&caller, rng)?.call::<IgnoredAny>(call).await {
+            if let Some(problem) = final_refusal(&error) {
+                ensure!(problem.code == Code::StaleWrite, "a late write of {caller} got {problem}");
+                break;
+            }
+            sleep(Duration::from_millis(rng.random_range(1..=PAUSE_MAX_MS))).await;
+        }
+        Ok(())
+    }
+
     /// Sends a write of an earlier installation of `device`, which must be refused. It is not
     /// recorded, so the checkers notice any effect.
     async fn write_stale(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
@@ -438,7 +451,7 @@ impl Clients {
                 }
                 10..=14 if !delayed.is_empty() => {
                     let late = delayed.swap_remove(rng.random_range(0..delayed.len()));
-                    self.write(&device, &mut rng, &late).await?;
+                    self.write_late(&device, &mut rng, &late).await?;
                 }
                 _ if self.count(&user, id, &mut rng).await? < 8 => {
                     let keys = rng.random_range(1..=16);

@@ -84,8 +84,8 @@ impl<S: StateRead> Machine<'_, S> {
         check_not_ended(self.former_devices(&command.user)?.last_write_of_author(command))
     }
 
-    /// Refuses to give the `stored` installation, if it has no registration id, that of one that has
-    /// ended. The publish is then a refill of that one.
+    /// Refuses to give the `stored` installation, if it has no registration id, that of one that
+    /// has ended. The publish is then a refill of that one.
     pub(super) fn check_first_registration_id(
         &mut self,
         command: &PublishKeys,

@@ -15,19 +15,19 @@
 //! | a replacement of a pool | upload to that pool | `History` |
 //! | a one-time prekey | publish that would drop it or take its id | `PooledKey` |
 //!
-//! A write that is not refused has its whole effect. Writes that commute, such as two refills, never
-//! refuse each other.
+//! A write that is not refused has its whole effect. Writes that commute, such as two refills,
+//! never refuse each other.
 //!
 //! A late write and a new one from a clock that is behind look the same, and only the caller knows
-//! which it has sent. So a refusal names a time that passes all rules, and the caller of a new write
-//! repeats it with that time.
+//! which it has sent. So a refusal names a time that passes all rules, and the caller of a new
+//! write repeats it with that time.
 //!
-//! Of two writes with the same time, either may be a copy. So the second is refused unless a copy of
-//! the first cannot undo it: a removal may follow a registration, and a refill a replacement. What
-//! ends an installation counts as later than all its writes, whatever their clocks showed.
+//! Of two writes with the same time, either may be a copy. So the second is refused unless a copy
+//! of the first cannot undo it: a removal may follow a registration, and a refill a replacement.
+//! What ends an installation counts as later than all its writes, whatever their clocks showed.
 //!
-//! These rules also make a retry harmless, so no outcome is stored for it: it is refused, or repeats
-//! what is already so.
+//! These rules also make a retry harmless, so no outcome is stored for it: it is refused, or
+//! repeats what is already so.
 //!
 //! This module has the rules about devices, and `publish` those about prekeys. The server has
 //! refused times that are far ahead of its clock, so a wrong clock affects other writes for at most

@@ -635,8 +635,8 @@ impl Draft {
         }
     }
 
-    /// Makes sure that a retry is refused if it would have an effect. That is so if the publish skips
-    /// a waiting key and also drops it, because it has the key under another id or kind.
+    /// Makes sure that a retry is refused if it would have an effect. That is so if the publish
+    /// skips a waiting key and also drops it, because it has the key under another id or kind.
     fn bar_effective_retry(&mut self, changes: &[PoolChange]) {
         for change in changes.iter().filter(|_| !self.is_first_version) {
             let mut forgotten = changes.iter().flat_map(|other| &other.forgotten);

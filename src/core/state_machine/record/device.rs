@@ -37,7 +37,8 @@ pub(crate) struct WriteTimes {
     /// The device's first publish since it was last removed. A new installation keeps this time.
     pub(crate) first: TimestampMs,
     /// The publish that began the installation, or just after the last write of the installation
-    /// that it has replaced, whichever is later. It is zero if the device id has had no earlier one.
+    /// that it has replaced, whichever is later. It is zero if the device id has had no earlier
+    /// one.
     pub(crate) reinstalled: TimestampMs,
     /// The latest publish that has registered the device, or would have after a removal.
     pub(crate) registered: TimestampMs,

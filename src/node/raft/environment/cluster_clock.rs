@@ -178,8 +178,8 @@ impl Clocks {
     }
 }
 
-/// The median of `times`, if more than half of all `clocks` are near it. Of two middle values, it is
-/// the one that is nearer to our `own` clock.
+/// The median of `times`, if more than half of all `clocks` are near it. Of two middle values, it
+/// is the one that is nearer to our `own` clock.
 fn agreed_median(
     mut times: Vec<TimestampMs>,
     clocks: usize,

@@ -8,7 +8,8 @@ pub(crate) enum NodeCondition {
     Ready,
     /// The node is not ready, but clients would probably do no better at another one.
     NotReady,
-    /// The node serves only requests that allow stale replies, and other nodes may serve everything.
+    /// The node serves only requests that allow stale replies, and other nodes may serve
+    /// everything.
     Degraded(Problem),
     /// The node should get no clients at all.
     Unavailable(Problem),

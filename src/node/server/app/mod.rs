@@ -237,8 +237,8 @@ impl App {
         Err(Problem::new(Code::NotReady, why))
     }
 
-    /// Counts a write, and refuses its `time` if it cannot be that of a right clock. `signed_by` are
-    /// its credentials, if a device may have signed it.
+    /// Counts a write, and refuses its `time` if it cannot be that of a right clock. `signed_by`
+    /// are its credentials, if a device may have signed it.
     pub(crate) fn check_write_time(
         &self,
         time: TimestampMs,

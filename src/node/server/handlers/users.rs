@@ -223,7 +223,7 @@ pub(crate) async fn erase(
 
     // Until the cluster version that has the time is active, the time serves as the key.
     let command = match time {
-        Some(time) if app.node.active_version() >= ClusterVersion::SECOND => {
+        Some(time) if can_send_time(app.node.active_version(), app.node.pinned_version())? => {
             Command::EraseAt(Erase { user, idempotency_key: key_or(key, None)?, by: token }, time)
         }
         time => Command::Erase(Erase { user, idempotency_key: key_or(key, time)?, by: token }),
@@ -234,6 +234,19 @@ pub(crate) async fn erase(
     Ok(with_route(&route, (StatusCode::NO_CONTENT, headers).into_response()))
 }
 
+/// Whether an erasure's command can have its time, by the cluster versions that this node knows.
+///
+/// Fails between the two, as on a node that has just joined. The others may already send the time,
+/// and a copy without it could erase the name's next owner.
+fn can_send_time(active: ClusterVersion, pinned: ClusterVersion) -> Result<bool, Problem> {
+    if active < ClusterVersion::SECOND && pinned >= ClusterVersion::SECOND {
+        let detail = "this node waits for a new cluster version to take effect; try another node, \
+                      and see `oncekey cluster status` if that lasts";
+        return Err(Problem::new(Code::NotReady, detail));
+    }
+    Ok(active >= ClusterVersion::SECOND)
+}
+
 /// Returns the `key` of an erasure, or else one that is made of its `time` or is random. Every
 /// erasure needs a key, because the node itself retries a command whose outcome is unknown.
 fn key_or(
@@ -242,4 +255,18 @@ fn key_or(
 ) -> Result<IdempotencyKey, Problem> {
     let number = time.map_or_else(rand::random, |time| time.0);
     key.map_or_else(|| IdempotencyKey::new(number.to_string()).map_err(|_| internal()), Ok)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erasure_loses_its_time_only_if_no_node_can_send_it_yet() {
+        let (first, second) = (ClusterVersion::FIRST, ClusterVersion::SECOND);
+        let sends = |active, pinned| can_send_time(active, pinned).map_err(|problem| problem.code);
+        assert_eq!(sends(first, first), Ok(false));
+        assert_eq!(sends(first, second), Err(Code::NotReady));
+        assert_eq!(sends(second, second), Ok(true));
+    }
 }

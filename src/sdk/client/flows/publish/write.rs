@@ -248,8 +248,8 @@ impl Writer<'_> {
             Err(error) => return self.handle_failure(state, write, error).await,
         };
 
-        // The first cluster version leaves out what a later write has superseded. That write must be
-        // from another process of this key store, or else another copy is in use.
+        // The first cluster version leaves out what a later write has superseded. That write must
+        // be from another process of this key store, or else another copy is in use.
         let later = published.superseded.iter().map(|part| part.time).max();
         if later > Some(self.core.state().await?.written()) {
             self.record_outcome(write, WriteOutcome::Refused).await?;
