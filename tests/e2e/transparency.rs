@@ -97,6 +97,10 @@ async fn a_shard_that_is_down_keeps_no_other_from_the_log_or_from_its_readers() 
     cluster.kill(NodeId(2))?;
     shows("a current user without a proof", |user| user.as_of.is_none() && user.tlog.is_none())
         .await?;
-    expect_log_line(&cluster, NodeId(3), "users are served without a proof")?;
+    // The node writes its log in the background.
+    wait::until(LIMIT, "a warning about the proof", async || {
+        Ok(expect_log_line(&cluster, NodeId(3), "users are served without a proof").into())
+    })
+    .await?;
     cluster.finish().await
 }

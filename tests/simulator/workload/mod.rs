@@ -371,20 +371,7 @@ impl Clients {
         reply.map(drop).with_context(|| format!("a write of {caller} was refused"))
     }
 
-    /// Sends a write that later ones have overtaken, and that may be refused for its time.
-    async fn write_late(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
-        let caller = caller_of(device)?;
-        while let Err(error) = self.nodes(&caller, rng)?.call::<IgnoredAny>(call).await {
-            if let Some(problem) = final_refusal(&error) {
-                ensure!(problem.code == Code::StaleWrite, "a late write of {caller} got {problem}");
-                break;
-            }
-            sleep(Duration::from_millis(rng.random_range(1..=PAUSE_MAX_MS))).await;
-        }
-        Ok(())
-    }
-
-    /// Sends a write of an earlier installation of `device`, which must be refused. It is not
+    /// Sends a write of `device` that would undo a later one, and so must be refused. It is not
     /// recorded, so the checkers notice any effect.
     async fn write_stale(&self, device: &Publisher, rng: &mut StdRng, call: &Call) -> Result<()> {
         let caller = caller_of(device)?;
@@ -423,7 +410,7 @@ impl Clients {
     async fn publish(self, mut device: Publisher) -> Result<()> {
         let (user, id) = (device.device.user().clone(), device.device.address().device());
         let mut rng = self.rng(&format!("own {user} {id}"));
-        let mut delayed = Vec::new();
+        let mut delayed: Vec<(Call, Delayed)> = Vec::new();
         while !self.is_ending() {
             sleep(Duration::from_millis(rng.random_range(100..=700))).await;
             match rng.random_range(0..40) {
@@ -432,32 +419,48 @@ impl Clients {
                 0 if self.plan.devices == 1 && !self.plan.is_authenticated => {
                     device.reinstall();
                     self.register(&mut device, &mut rng).await?;
-                    for call in delayed.drain(..) {
+                    for (call, _) in delayed.drain(..) {
                         self.write_stale(&device, &mut rng, &call).await?;
                     }
                 }
                 1..=2 => {
                     let rotation = device.rotate()?;
                     self.write(&device, &mut rng, &rotation).await?;
+                    overtake(&mut delayed, Delayed::Rotation);
                 }
                 3 if device.list.is_some() => {
                     let put = call(Method::Put, path::device_list(&user), device.change_list()?);
                     self.write(&device, &mut rng, &self.signed(put, &device.device)).await?;
                 }
-                4..=5 if delayed.len() < DELAYED_MAX => delayed.push(device.rotate()?),
+                4..=5 if delayed.len() < DELAYED_MAX => {
+                    delayed.push((device.rotate()?, Delayed::Rotation))
+                }
                 6..=9 if delayed.len() < DELAYED_MAX => {
                     let keys = rng.random_range(1..=4);
-                    delayed.push(device.replenish(PoolRefill { keys, replace: false })?);
+                    let refill = device.replenish(PoolRefill { keys, replace: false })?;
+                    delayed.push((refill, Delayed::Refill));
                 }
                 10..=14 if !delayed.is_empty() => {
-                    let late = delayed.swap_remove(rng.random_range(0..delayed.len()));
-                    self.write_late(&device, &mut rng, &late).await?;
+                    let position = rng.random_range(0..delayed.len());
+                    match delayed.remove(position) {
+                        (late, Delayed::Stale) => {
+                            self.write_stale(&device, &mut rng, &late).await?
+                        }
+                        (late, Delayed::Refill) => self.write(&device, &mut rng, &late).await?,
+                        (late, Delayed::Rotation) => {
+                            self.write(&device, &mut rng, &late).await?;
+                            overtake(&mut delayed[..position], Delayed::Rotation);
+                        }
+                    }
                 }
                 _ if self.count(&user, id, &mut rng).await? < 8 => {
                     let keys = rng.random_range(1..=16);
                     let replace = rng.random_ratio(1, 5);
                     let refill = device.replenish(PoolRefill { keys, replace })?;
                     self.write(&device, &mut rng, &refill).await?;
+                    if replace {
+                        overtake(&mut delayed, Delayed::Refill);
+                    }
                 }
                 _ => {}
             }
@@ -639,6 +642,22 @@ impl Flight {
 impl Drop for Flight {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// What a publish that is held back would do if it arrived now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delayed {
+    Rotation,
+    Refill,
+    /// It would undo a later write.
+    Stale,
+}
+
+/// Notes that the `earlier` publishes of this `kind` would undo a write that has just succeeded.
+fn overtake(earlier: &mut [(Call, Delayed)], kind: Delayed) {
+    for (_, delayed) in earlier.iter_mut().filter(|(_, delayed)| *delayed == kind) {
+        *delayed = Delayed::Stale;
     }
 }
 
