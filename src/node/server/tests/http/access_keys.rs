@@ -27,12 +27,12 @@ fn put(device: &Device, number: u8) -> Request {
 }
 
 fn read(user: &str, number: u8) -> Request {
-    Request::get(format!("/v1/users/{user}")).header(HEADER, &key(number).to_text())
+    Request::get(format!("/v1/users/{user}?allow=stale")).header(HEADER, &key(number).to_text())
 }
 
 fn fetch(user: &str, number: u8, name: &str) -> Request {
     let idempotency_key = format!("{name:-<22}");
-    Request::fetch(format!("/v1/users/{user}/bundles"), &idempotency_key, &json!({}))
+    Request::fetch(format!("/v1/users/{user}/bundles?allow=stale"), &idempotency_key, &json!({}))
         .header(HEADER, &key(number).to_text())
 }
 
