@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn an_erasure_loses_its_time_only_if_no_node_can_send_it_yet() {
-        let (first, second) = (ClusterVersion::FIRST, ClusterVersion::SECOND);
+        let first = ClusterVersion::FIRST;
+        let second = ClusterVersion::SECOND;
         let sends = |active, pinned| can_send_time(active, pinned).map_err(|problem| problem.code);
         assert_eq!(sends(first, first), Ok(false));
         assert_eq!(sends(first, second), Err(Code::NotReady));
