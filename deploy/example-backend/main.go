@@ -19,12 +19,21 @@ import (
 // run is a variable, so that the migration can add its commands without a change to this file.
 var run = func(oncekey Oncekey, args []string) error {
 	if len(args) != 2 || args[0] != "serve" {
-		return errors.New("usage: backend serve ADDRESS")
+		return errors.New("usage: backend serve ADDRESS | devices")
 	}
 	return serve(oncekey, args[1])
 }
 
+var accounts = Accounts{"accounts"}
+
 func main() {
+	if len(os.Args) == 2 && os.Args[1] == "devices" {
+		if err := accounts.List(os.Stdout); err != nil {
+			log.Fatal(err)
+		}
+		return
+	}
+
 	nodes, backendKey := os.Getenv("ONCEKEY_ENDPOINTS"), os.Getenv("ONCEKEY_BACKEND_KEY")
 	if nodes == "" || backendKey == "" {
 		log.Fatal("set ONCEKEY_ENDPOINTS and ONCEKEY_BACKEND_KEY")
@@ -41,6 +50,6 @@ func serve(store Store, address string) error {
 		return err
 	}
 	fmt.Printf("listening on http://%s\n", listener.Addr())
-	server := http.Server{Handler: Backend{store, Accounts{"accounts"}}.routes(), ReadTimeout: time.Minute}
+	server := http.Server{Handler: Backend{store, accounts}.routes(), ReadTimeout: time.Minute}
 	return server.Serve(listener)
 }

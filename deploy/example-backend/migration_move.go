@@ -36,7 +36,7 @@ func runWithMigration(oncekey Oncekey, args []string) error {
 	case len(args) == 1 && args[0] == "finish":
 		return migration.finish(context.Background())
 	}
-	return errors.New("usage: backend serve ADDRESS | move PERCENT | finish")
+	return errors.New("usage: backend serve ADDRESS | devices | move PERCENT | finish")
 }
 
 // move puts percent of the users into Oncekey and the others into the table, one user at a time.

@@ -7,12 +7,26 @@ import (
 	"time"
 )
 
-// Oncekey is the Store of all devices and keys. It has no state.
+// Oncekey is the Store of all keys.
 type Oncekey struct{ client *Client }
 
 // Publish registers a device, or changes its keys.
 func (o Oncekey) Publish(ctx context.Context, device Address, keys Keys, at time.Time) error {
-	return o.client.Write(ctx, at, func(at int64) Call { return publishCall(device, keys, at) })
+	var reply struct {
+		Skipped int
+		Pools   Pools
+	}
+	err := o.client.Write(ctx, at, func(at int64) Call {
+		call := publishCall(device, keys, at)
+		call.Reply = &reply
+		return call
+	})
+
+	// The keys of a first upload after a restore are skipped, so the app must upload once more.
+	if reply.Skipped > 0 && min(reply.Pools.Of(Curve).Count, reply.Pools.Of(Kyber).Count) == 0 {
+		wake(device)
+	}
+	return err
 }
 
 // As in Signal, new one-time prekeys replace the waiting ones of their kind, and a registration

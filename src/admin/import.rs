@@ -2,22 +2,32 @@
 //!
 //! The client keeps no state: the nodes recognize lines that they have already imported, so an
 //! import is resumed by running it again. Each line is one request, and the nodes do all
-//! validation.
+//! validation. Only a dry run must remember earlier lines, because the nodes do not.
 
 use std::{
+    collections::HashMap,
     hash::{BuildHasher as _, RandomState},
-    io::{self, BufRead, Read as _},
+    io::{self, BufRead},
     thread,
 };
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use oncekey_api::{Code, Problem, import::Imported, path};
+use oncekey_api::{
+    Code, Problem, convert,
+    import::{Importable, Imported},
+    path,
+};
+use oncekey_state_machine::{Footprint, Rehearsal};
 use oncekey_types::limits::{POOL_MAX, PUBLISH_MAX_BYTES};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::nodes::{Admin, AdminError};
+use crate::{
+    lines::{self, LINE_MAX_BYTES, Lines},
+    nodes::{Admin, AdminError},
+};
 
 /// The number of concurrent requests for each endpoint. An admin listener allows 32 connections, so
 /// a node has room to take over the requests of another node that is down.
@@ -26,9 +36,6 @@ const REQUESTS_PER_NODE: usize = 12;
 /// each other in the file and go to the same worker. Without a buffer, the thread that reads the
 /// file would block on that worker, and the other workers would sit idle.
 const QUEUED_LINES: usize = 4;
-/// This bounds the memory for a file that has no line breaks.
-const LINE_MAX_BYTES: usize = 16 * 1024 * 1024;
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Why an import has stopped before the end of its file.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +43,16 @@ pub enum ImportError {
     #[error("cannot read the file: {0}")]
     Read(io::Error),
     #[error("line {line}: {reason}")]
-    Nodes { line: u64, reason: AdminError },
+    Nodes { line: u64, reason: LineError },
+}
+
+/// Why a line has neither been accepted nor refused.
+#[derive(Debug, thiserror::Error)]
+pub enum LineError {
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+    #[error("a node runs another release; make the dry run with the program that the nodes run")]
+    OtherRelease,
 }
 
 /// Whether an import changes the cluster.
@@ -83,11 +99,6 @@ pub async fn import(
     mode: ImportMode,
     report: impl Fn(LineReport),
 ) -> Result<(), ImportError> {
-    let path = match mode {
-        ImportMode::Apply => path::IMPORT,
-        ImportMode::DryRun => path::IMPORT_DRY_RUN,
-    };
-
     // Each worker has its own queue, and sends one line at a time. The workers are spread evenly
     // over the nodes.
     let report = &report;
@@ -98,8 +109,16 @@ pub async fn import(
         let (queue, mut lines) = mpsc::channel::<Line>(QUEUED_LINES);
         queues.push(queue);
         workers.push(async move {
-            while let Some(Line { number, bytes, left_out, text, .. }) = lines.recv().await {
-                let result = send(&node, path, text).await;
+            let mut users = HashMap::new();
+            while let Some(Line { number, bytes, user, left_out, text }) = lines.recv().await {
+                let result = match mode {
+                    ImportMode::Apply => {
+                        send(&node, path::IMPORT, text).await.map_err(LineError::from)
+                    }
+                    ImportMode::DryRun => {
+                        rehearse(&node, text, users.entry(user).or_default()).await
+                    }
+                };
                 let result =
                     result.map_err(|reason| ImportError::Nodes { line: number, reason })?;
                 report(LineReport { number, bytes, left_out, result });
@@ -118,17 +137,11 @@ pub async fn import(
 
 /// Reads the lines into the workers' queues, until the file ends or a queue is closed. All lines of
 /// a user go to the same queue, which keeps them in order.
-fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
-    check_encoding(file.fill_buf()?)?;
-
+fn distribute(file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
     let hasher = RandomState::new();
-    for number in 1.. {
-        let Some(line) = read_line(&mut file, number)? else { break };
-        let text = line.text.as_deref();
-        if text.is_some_and(|text| text.trim_ascii().is_empty()) {
-            continue;
-        }
-
+    let mut lines = Lines::new(file)?;
+    while let Some(line) = lines.next()? {
+        let line = fit(line);
         let place = hasher.hash_one(&line.user) % queues.len() as u64;
         if queues[usize::try_from(place).unwrap_or_default()].blocking_send(line).is_err() {
             break;
@@ -137,36 +150,11 @@ fn distribute(mut file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Resu
     Ok(())
 }
 
-/// Checks the `beginning` of a file, so that a wrong encoding gives one clear error, and not an
-/// obscure one for each line. PowerShell writes UTF-16, whose letters have zero bytes.
-fn check_encoding(beginning: &[u8]) -> io::Result<()> {
-    let reason = match beginning {
-        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {
-            "it is compressed; unpack it first"
-        }
-        _ if beginning.iter().take(4).any(|byte| *byte == 0) => {
-            "it is encoded as UTF-16 or UTF-32; convert it to UTF-8"
-        }
-        _ => return Ok(()),
+/// Shrinks a line to fit into a request, where that is possible.
+fn fit(lines::Line { number, bytes, text }: lines::Line) -> Line {
+    let Some(mut text) = text else {
+        return Line { number, bytes, user: None, left_out: 0, text: None };
     };
-    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
-}
-
-/// Reads the next line, and shrinks it to fit into a request where that is possible. Returns `None`
-/// at the end of the file.
-fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
-    let mut text = Vec::new();
-    let mut bytes = file.take(LINE_MAX_BYTES as u64 + 1).read_until(b'\n', &mut text)?;
-    let newline = text.pop_if(|last| *last == b'\n');
-    let is_too_long = newline.is_none() && bytes > LINE_MAX_BYTES;
-    if is_too_long {
-        bytes += file.skip_until(b'\n')?;
-    }
-
-    // Some Windows tools begin a file with a byte order mark.
-    if number == 1 && text.starts_with(BYTE_ORDER_MARK) {
-        text.drain(..BYTE_ORDER_MARK.len());
-    }
 
     let mut device: Value = serde_json::from_slice(&text).unwrap_or_default();
     let user = device["user"].as_str().map(str::to_owned);
@@ -176,9 +164,7 @@ fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Line>> {
     if device.is_object() && (left_out > 0 || text.len() > PUBLISH_MAX_BYTES) {
         text = device.to_string().into();
     }
-
-    let text = (!is_too_long).then(|| Bytes::from(text));
-    Ok((bytes > 0).then_some(Line { number, bytes, user, left_out, text }))
+    Line { number, bytes, user, left_out, text: Some(text.into()) }
 }
 
 /// Drops one-time prekeys until `device` fits into one request and no pool exceeds its limit, and
@@ -200,10 +186,32 @@ fn truncate_pools(device: &mut Value) -> usize {
     pools.iter_mut().map(|keys| keys.drain(..keys.len().saturating_sub(limit)).len()).sum()
 }
 
-/// A node's answer for one line. Unlike an [`AdminError`], a refusal does not stop the import.
-type LineResult = Result<Imported, Problem>;
+/// Tries a line against the cluster, and then against the `earlier` lines of its user.
+async fn rehearse(
+    admin: &Admin,
+    text: Option<Bytes>,
+    earlier: &mut Rehearsal,
+) -> Result<Result<Imported, Problem>, LineError> {
+    let Importable { repeated, footprint } = match send(admin, path::IMPORT_DRY_RUN, text).await? {
+        Ok(importable) => importable,
+        Err(problem) => return Ok(Err(problem)),
+    };
 
-async fn send(admin: &Admin, path: &str, text: Option<Bytes>) -> Result<LineResult, AdminError> {
+    let footprint = Footprint::from_bytes(&footprint.0).map_err(|_| LineError::OtherRelease)?;
+    Ok(match earlier.add(footprint) {
+        _ if repeated => Ok(Imported { repeated }),
+        Ok(repeated) => Ok(Imported { repeated }),
+        Err(refusal) => Err(convert::import_refusal(refusal)),
+    })
+}
+
+/// Returns a node's answer for one line. Unlike an [`AdminError`], a refusal does not stop the
+/// import.
+async fn send<T: DeserializeOwned>(
+    admin: &Admin,
+    path: &str,
+    text: Option<Bytes>,
+) -> Result<Result<T, Problem>, AdminError> {
     let Some(text) = text else {
         let detail = format!("the line has more than {LINE_MAX_BYTES} bytes; export fewer keys");
         return Ok(Err(Problem::new(Code::BodyTooLarge, detail)));

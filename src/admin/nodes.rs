@@ -20,7 +20,7 @@ use hyper::{
 };
 use oncekey_api::{
     Problem,
-    backup::{Completed, Erasures, Plan},
+    backup::{Completed, Plan},
     header as names, path,
 };
 use oncekey_http::Connector;
@@ -156,17 +156,12 @@ impl Admin {
 
     /// Asks the cluster to record that `backup` is complete.
     pub(crate) async fn record(&self, backup: BackupId) -> Result<(), AdminError> {
-        let body = serde_json::to_vec(&Completed { backup }).unwrap_or_default().into();
-        self.retry(Method::POST, path::BACKUP, ("application/json", body), async |_| Ok(())).await
+        self.send(path::BACKUP, &Completed { backup }).await
     }
 
-    /// Asks a cluster that is being restored to apply `erasures`.
-    pub(crate) async fn erase_again(
-        &self,
-        path: &str,
-        erasures: &Erasures,
-    ) -> Result<(), AdminError> {
-        let body = serde_json::to_vec(erasures).unwrap_or_default().into();
+    /// Posts JSON; the reply has no body.
+    pub(crate) async fn send(&self, path: &str, body: &impl Serialize) -> Result<(), AdminError> {
+        let body = serde_json::to_vec(body).unwrap_or_default().into();
         self.retry(Method::POST, path, ("application/json", body), async |_| Ok(())).await
     }
 

@@ -33,7 +33,8 @@ pub(crate) struct Arguments {
     /// The file to import, or a pipe such as /dev/stdin.
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// Validate each line and check it for conflicts with the cluster's data, but change nothing.
+    /// Validate each line and check it for conflicts with other lines and with the cluster's data,
+    /// but change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use oncekey_admin::{
-    backup::{self, Location, Manifest, ReadFrom},
+    backup::{self, Location, Manifest, NextBackup, ReadFrom},
     http::Http,
     nodes::Admin,
 };
@@ -64,8 +64,9 @@ impl Taken {
         let admin = Admin::new(&endpoints, Connector::new(), LIMIT)?;
         let folder = tempfile::tempdir()?;
         let location = Location::create(&folder.path().display().to_string())?;
-        backup::take(&admin, &location, &OPERATOR.1, now()?, read_from, |_| {}).await?;
-        let manifest = backup::verify(&location, OPERATOR.1.public()).await?.manifest;
+        let next = NextBackup::begin(&admin, &location, OPERATOR.1.public(), now()?).await?;
+        next.take(&admin, &OPERATOR.1, read_from, |_| {}).await?;
+        let manifest = backup::verify(&next.location, OPERATOR.1.public(), |_| {}).await?.manifest;
         let totals = manifest.totals;
         ensure!((totals.users, totals.devices) == (users, users), "{manifest:?}");
         Ok(Self { folder, manifest })
@@ -136,8 +137,8 @@ async fn a_backup_fails_when_it_reaches_a_second_cluster() -> Result<()> {
         let folder = tempfile::tempdir()?;
         let location = Location::create(&folder.path().display().to_string())?;
         let fail_over = |_: &_| one.kill(NodeId(1)).unwrap();
-        let taken =
-            backup::take(&admin, &location, &OPERATOR.1, now()?, read_from, fail_over).await;
+        let next = NextBackup::begin(&admin, &location, OPERATOR.1.public(), now()?).await?;
+        let taken = next.take(&admin, &OPERATOR.1, read_from, fail_over).await;
         let error = taken.err().context("it was taken")?;
         ensure!(error.to_string().contains("nodes of two clusters"), "{read_from:?}: {error}");
     }

@@ -99,7 +99,7 @@ async fn a_restore_repeats_erasures_before_it_serves_and_spares_next_owners() ->
     let (place, admin) = (taken.place(), admins(&new));
     let restore = [&restore(&place, &admin)[..], &["--erasures", &file]].concat();
     fs::write(&file, format!("{records}olga\n"))?;
-    fails(&restore, "line 3 is not the record of an erasure").await?;
+    fails(&restore, "line 3 is not a record").await?;
     fs::write(&file, &records)?;
     let output = succeeds(&restore).await?;
     ensure!(

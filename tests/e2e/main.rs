@@ -29,6 +29,7 @@ mod operator;
 mod privacy;
 #[cfg(target_os = "linux")]
 mod production;
+mod recovery;
 #[cfg(target_os = "linux")]
 mod released;
 mod removed;

@@ -216,10 +216,7 @@ impl Production {
         let mut steps = Steps::of_runbook(LOST_QUORUM)?;
         self.start_nodes(&mut steps, &[4, 5, 6]).await?;
 
-        let keep_clients_away = steps.block()?;
-        for &number in survivors {
-            self.restart_with(number, &keep_clients_away).await?;
-        }
+        self.site.run(&steps.block()?).await?;
 
         let mut back_up = steps.block()?;
         if survivors.len() > 1 {

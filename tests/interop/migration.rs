@@ -55,7 +55,12 @@ pub(crate) async fn run(repository: &Path) -> Result<()> {
             ["kill all nodes"] => kill_all_but(&mut cluster, 0)?,
             ["start all nodes"] => cluster.start_all().await?,
             ["back up"] => drop(succeeds(&backup(&backups, &admins(&cluster))).await?),
-            ["restore"] => restore_in_place(&mut cluster, &backups).await?,
+            ["restore"] => restore_in_place(&mut cluster, &backups, &[]).await.map(drop)?,
+            ["restore with", devices] => {
+                let output =
+                    restore_in_place(&mut cluster, &backups, &["--devices", devices]).await?;
+                answer = json!(output).to_string();
+            }
             ["stop PostgreSQL"] => postgres.stop().await?,
             _ => bail!("the script has asked {request:?}"),
         }
@@ -69,8 +74,13 @@ fn kill_all_but(cluster: &mut Cluster, survivors: usize) -> Result<()> {
     cluster.running().into_iter().skip(survivors).try_for_each(|node| cluster.kill(node))
 }
 
-/// Restores the newest backup into a new cluster at the same addresses.
-async fn restore_in_place(cluster: &mut Cluster, backups: &str) -> Result<()> {
+/// Restores the newest backup into a new cluster at the same addresses, and returns the output of
+/// the command.
+async fn restore_in_place(
+    cluster: &mut Cluster,
+    backups: &str,
+    options: &[&str],
+) -> Result<String> {
     kill_all_but(cluster, 0)?;
     for node in cluster.nodes() {
         cluster.wipe(node)?;
@@ -81,6 +91,7 @@ async fn restore_in_place(cluster: &mut Cluster, backups: &str) -> Result<()> {
     let admin = admins(cluster);
     let init = async || Ok(succeeds(&["cluster", "init", "--admin", &admin]).await.into());
     wait::until(LIMIT, "a new cluster", init).await?;
-    succeeds(&restore(backups, &admin)).await?;
-    cluster.wait_ready().await
+    let output = succeeds(&[&restore(backups, &admin), options].concat()).await?;
+    cluster.wait_ready().await?;
+    Ok(output)
 }

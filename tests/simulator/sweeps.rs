@@ -19,11 +19,16 @@ pub(crate) fn unswept(world: &World) -> Result<usize> {
 async fn marks(node: &Node) -> Result<usize> {
     let mut count = 0;
     for replica in Vec::from_iter(node.local_replicas()) {
-        let mut backup = node.backup_replica(replica.hashes).await?;
-        while let Some((chunk, rest)) = backup.next_chunk().await? {
-            let records = records_of(&chunk)?;
-            count += records.iter().filter(|(key, _)| Kind::of(key) == Some(Kind::Unswept)).count();
-            backup = rest;
+        let mut hashes = replica.hashes;
+        while !hashes.is_empty() {
+            let mut backup = node.backup_replica(hashes).await?;
+            hashes.end = backup.start();
+            while let Some((chunk, rest)) = backup.next_chunk().await? {
+                let records = records_of(&chunk)?;
+                count +=
+                    records.iter().filter(|(key, _)| Kind::of(key) == Some(Kind::Unswept)).count();
+                backup = rest;
+            }
         }
     }
     Ok(count)

@@ -81,6 +81,9 @@ impl LibsignalDevice {
             identity_key: self.identity_key(),
             signed_prekey: Some(self.signed_prekey()),
             pools: Profile::Backend.pools().iter().map(full).collect(),
+            authentication_key: None,
+            authentication_signature: None,
+            device_list: None,
             epoch: Epoch::default(),
         }
     }

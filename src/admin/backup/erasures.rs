@@ -1,57 +1,51 @@
 //! Finds out which erasures a restore must repeat, so that it does not bring erased users back.
 //!
+//! The later backups of the location know the erasures up to the newest of them. The operator's
+//! records have the rest.
+//!
 //! After a user is erased, somebody else may register the same name, and a restore must keep that
-//! new user. So the operator's record of an erasure has the user name and the lowest installation
-//! id that the name's next owner can have. A user in the backup with a lower id is the one who was
-//! erased. Any other user of that name registered after the erasure.
+//! new user. So the record of an erasure has the user name and the lowest installation id that the
+//! name's next owner can have. A user in the backup with a lower id is the one who was erased. Any
+//! other user of that name registered after the erasure.
 //!
 //! The result therefore depends neither on a clock nor on the order of the records. Duplicate
 //! records, and records that are older than the backup, are harmless.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, BufRead},
-};
+use std::{collections::BTreeMap, io::BufRead};
 
-use bytes::Bytes;
 use oncekey_api::backup::Erasure;
-use oncekey_state_machine::{owner_in, snapshot};
+use oncekey_state_machine::backup::LaterErasures;
 use oncekey_types::{InstallationId, UserId};
+use oncekey_x3dh::keys::OperatorPublic;
 
-use crate::backup::{
-    frames::StreamError,
-    location::Location,
-    manifest::Manifest,
-    verify::{VerifyError, read_file},
+use crate::{
+    backup::{
+        chain::{Chain, ChainError, Link},
+        location::Location,
+        manifest::ManifestError,
+        verify::{VerifyError, verify},
+    },
+    lines::{RecordsError, UserRecord, read_records},
 };
 
-/// Why a file of erasures is refused.
 #[derive(Debug, thiserror::Error)]
-pub enum ErasuresError {
-    #[error("cannot read the file")]
-    Read(#[from] io::Error),
-    /// The message does not quote the line, which may contain a user name.
-    #[error(
-        "line {0} is not the record of an erasure, such as {{\"user\":\"mia\",\"next_installation\":3}}; see \
-         docs/operate/erasure.md"
-    )]
-    Line(usize),
+pub enum LaterErasuresError {
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+    #[error("cannot read the backup {0}")]
+    Backup(String, #[source] VerifyError),
 }
 
 /// For each erased name, the lowest installation id that its next owner can have.
 #[derive(Default)]
-pub struct RecordedErasures(BTreeMap<UserId, InstallationId>);
+pub struct RecordedErasures(pub(crate) BTreeMap<UserId, InstallationId>);
 
-/// What a restore does about the recorded erasures.
-#[derive(Default)]
-pub struct ErasurePlan {
-    /// The erasures to repeat. They include names that are not in the backup, so that no import
-    /// brings those users back.
-    pub(crate) erasures: Vec<Erasure>,
-    /// Users in the backup who were erased since.
-    pub erased_users: usize,
-    /// Users in the backup who registered a name after it was erased. They are kept.
-    pub next_owners: usize,
+impl UserRecord for Erasure {
+    const EXAMPLE: &'static str = r#"{"user":"mia","next_installation":3}"#;
+
+    fn user(&self) -> &UserId {
+        &self.user
+    }
 }
 
 impl RecordedErasures {
@@ -60,66 +54,69 @@ impl RecordedErasures {
     /// # Errors
     ///
     /// If the file cannot be read, or a line is not a valid record.
-    pub fn read(file: impl BufRead) -> Result<Self, ErasuresError> {
+    pub fn read(file: impl BufRead) -> Result<Self, RecordsError> {
         let mut names = BTreeMap::new();
-        for (number, line) in (1..).zip(file.split(b'\n')) {
-            let line = line?;
-            if line.trim_ascii().is_empty() {
-                continue;
-            }
-
-            let Erasure { user, next_installation } =
-                serde_json::from_slice(&line).map_err(|_| ErasuresError::Line(number))?;
+        read_records(file, |line, Erasure { user, next_installation }| {
             // Installation ids begin at 1, so a record with 0 cannot come from a cluster. We refuse
             // it, because it would erase nobody.
             if next_installation == InstallationId(0) {
-                return Err(ErasuresError::Line(number));
+                return Err(RecordsError::Malformed { line, example: Erasure::EXAMPLE });
             }
 
             // If a name was erased several times, the last erasure covers the earlier ones.
             let next = names.entry(user).or_insert(next_installation);
             *next = next_installation.max(*next);
-        }
+            Ok(())
+        })?;
         Ok(Self(names))
     }
+}
 
-    /// Compares the records with the users of the backup at `location`.
-    ///
-    /// # Errors
-    ///
-    /// If a file of the backup is unreadable or damaged, or does not match the `manifest`.
-    pub async fn plan(
-        self,
-        location: &Location,
-        manifest: &Manifest,
-    ) -> Result<ErasurePlan, VerifyError> {
-        let Self(mut names) = self;
-        let mut plan = ErasurePlan::default();
-
-        for file in &manifest.files {
-            let compare = async |chunk: Bytes| {
-                let damaged =
-                    |error| VerifyError::Stream(file.name.clone(), StreamError::from(error));
-                for (key, value) in snapshot::records_of(&chunk).map_err(damaged)? {
-                    let Some((user, installation)) = owner_in(&key, &value) else { continue };
-                    match names.get(&user) {
-                        Some(next) if installation < *next => plan.erased_users += 1,
-                        Some(_) => {
-                            plan.next_owners += 1;
-                            names.remove(&user);
-                        }
-                        None => {}
-                    }
-                }
-                Ok::<_, VerifyError>(())
-            };
-            read_file(location, file, compare).await?;
+/// Reads the erasures in the backups that lie beside the `chosen` one, and are later.
+///
+/// One intact backup that was taken with a quorum knows all that the earlier ones do. A damaged one
+/// is skipped with a warning, because it is often the reason for choosing an earlier one.
+///
+/// # Errors
+///
+/// If the store cannot be read.
+pub async fn later_erasures(
+    chosen: &Location,
+    operator: &OperatorPublic,
+) -> Result<LaterErasures, LaterErasuresError> {
+    let mut erasures = LaterErasures::default();
+    // The caller reports a bad manifest when it verifies the backup.
+    let manifest = match chosen.read_manifest(operator).await {
+        Err(ManifestError::Store(error)) => {
+            return Err(ChainError::Store(chosen.to_string(), error).into());
         }
+        Err(_) => return Ok(erasures),
+        Ok(manifest) => manifest,
+    };
+    let Some(root) = chosen.parent().map_err(ChainError::from)? else { return Ok(erasures) };
 
-        let erasure = |(user, next_installation)| Erasure { user, next_installation };
-        plan.erasures = names.into_iter().map(erasure).collect();
-        Ok(plan)
+    let chain = Chain::read(&root, operator).await?;
+    for (folder, error) in &chain.others {
+        if !matches!(error, ManifestError::Missing) && folder.folder_name() > chosen.folder_name() {
+            tracing::warn!(%error, "the erasures that only {folder} has are unknown");
+        }
     }
+
+    for Link { location, manifest } in chain.later_than(&manifest) {
+        let mut found = LaterErasures::default();
+        match verify(&location, operator, |record| found.add(record)).await {
+            Ok(_) => erasures.merge(found),
+            Err(error) if error.is_damage() => {
+                tracing::warn!(%error, "the erasures that only {location} has are unknown");
+                continue;
+            }
+            Err(error) => return Err(LaterErasuresError::Backup(location.to_string(), error)),
+        }
+        if !manifest.without_quorum {
+            break;
+        }
+    }
+    Ok(erasures)
 }
 
 #[cfg(test)]
@@ -131,7 +128,8 @@ mod tests {
     #[test]
     fn the_latest_erasure_of_a_name_counts_in_any_order() {
         let earlier = MIA.replace('7', "3");
-        for text in [format!("{MIA}\r\n\n{earlier}"), format!("{earlier}\n{MIA}\n{MIA}\n")] {
+        for text in [format!("\u{feff}{MIA}\r\n\n{earlier}"), format!("{earlier}\n{MIA}\n{MIA}\n")]
+        {
             let names = RecordedErasures::read(text.as_bytes()).unwrap().0;
             assert_eq!(Vec::from_iter(names.into_values()), [InstallationId(7)]);
         }
@@ -139,10 +137,13 @@ mod tests {
 
     #[test]
     fn a_bad_line_is_refused_by_its_number_and_without_its_name() {
+        let read = |line: &str| RecordedErasures::read(format!("{MIA}\n{line}").as_bytes()).err();
         let bad = ["mia", r#"{"user":"mia"}"#, &MIA.replace('7', "0"), &MIA.replace("mia", "")];
         for line in bad {
-            let error = RecordedErasures::read(format!("{MIA}\n{line}").as_bytes()).err();
-            assert!(matches!(error, Some(ErasuresError::Line(2))), "{line}: {error:?}");
+            assert!(matches!(read(line), Some(RecordsError::Malformed { line: 2, .. })), "{line}");
         }
+
+        let decomposed = read(&MIA.replace("mia", "zoe\u{308}"));
+        assert!(matches!(decomposed, Some(RecordsError::NotNormalized(2))), "{decomposed:?}");
     }
 }

@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use oncekey_state_machine::{
     BackupTotals, hash_in,
     snapshot::{self, CHUNK_MAX_BYTES, Content, Reader},
+    state::Record,
 };
 use oncekey_types::{ByteString, HashRange};
 use sha2::{Digest as _, Sha256};
@@ -59,28 +60,20 @@ impl Frames {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next frame with its length prefix, if all of it has arrived.
-    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, StreamError> {
-        let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-        let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-        if length > CHUNK_MAX_BYTES {
-            return Err(StreamError::FrameTooLong(length));
-        }
-        if self.buffer.len() < LENGTH_BYTES + length {
-            return Ok(None);
-        }
-
-        let frame = self.buffer.split_to(LENGTH_BYTES + length).freeze();
-        for (key, value) in self.reader.push(&frame[LENGTH_BYTES..])? {
-            if hash_in(&key).is_some_and(|hash| !self.hashes.contains(hash)) {
+    /// The next frame with its length prefix and its records, if all of it has arrived.
+    pub(crate) fn next(&mut self) -> Result<Option<(Bytes, Vec<Record>)>, StreamError> {
+        let Some(frame) = split_frame(&mut self.buffer)? else { return Ok(None) };
+        let records = self.reader.push(&frame[LENGTH_BYTES..])?;
+        for (key, value) in &records {
+            if hash_in(key).is_some_and(|hash| !self.hashes.contains(hash)) {
                 return Err(StreamError::OutOfRange);
             }
-            self.totals.count(&key, &value);
+            self.totals.count(key, value);
         }
 
         self.hash.update(&frame);
         self.bytes += frame.len() as u64;
-        Ok(Some(frame))
+        Ok(Some((frame, records)))
     }
 
     pub(crate) fn finish(self) -> Result<Summary, StreamError> {
@@ -91,4 +84,16 @@ impl Frames {
         let sha256 = self.hash.finalize().to_vec().into();
         Ok(Summary { sha256, bytes: self.bytes, totals: self.totals })
     }
+}
+
+/// Takes the first frame out of `buffer`, with its length prefix, if all of it has arrived.
+pub(crate) fn split_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, StreamError> {
+    let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+    let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+    if length > CHUNK_MAX_BYTES {
+        return Err(StreamError::FrameTooLong(length));
+    }
+
+    let is_whole = buffer.len() >= LENGTH_BYTES + length;
+    Ok(is_whole.then(|| buffer.split_to(LENGTH_BYTES + length).freeze()))
 }

@@ -27,7 +27,7 @@ pub fn file_again<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> 
     let mut written = Vec::new();
     for part in parts {
         frames.push(part);
-        while let Some(frame) = frames.next().ok()? {
+        while let Some((frame, _)) = frames.next().ok()? {
             written.extend(frame);
         }
     }

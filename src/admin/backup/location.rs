@@ -1,5 +1,4 @@
-//! The location of backups: a folder or an object store. The client of the object store reads its
-//! credentials from the environment.
+//! The location of backups: a folder or a bucket.
 
 use std::{
     fmt,
@@ -22,18 +21,22 @@ use object_store::{
     GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutPayload, buffered::BufWriter,
     local::LocalFileSystem, path::Path,
 };
+use oncekey_types::TimestampMs;
 use oncekey_x3dh::keys::OperatorPublic;
+use time::OffsetDateTime;
 
+#[cfg(feature = "s3")]
+use crate::backup::bucket::{Bucket, BucketError};
 use crate::backup::manifest::{Manifest, ManifestError};
 
 const MANIFEST: &str = "manifest.json";
 /// The names of all other files of a backup begin with this.
 pub(crate) const FILE_PREFIX: &str = "users-";
 /// The form of the name of a backup's folder, in which 0 stands for any digit. It is the time of
-/// the backup, so names sort by age.
+/// the backup.
 const FOLDER_PATTERN: &str = "0000-00-00T000000.000Z";
-/// Ten times the size of a manifest with 256 files.
-const MANIFEST_MAX_BYTES: u64 = 1 << 20;
+/// This is enough for more files of a gigabyte than the largest cluster has data.
+const MANIFEST_MAX_BYTES: u64 = 32 << 20;
 const PART_BYTES: usize = 8 << 20;
 const CONCURRENT_PARTS: usize = 2;
 
@@ -45,6 +48,9 @@ pub enum LocationError {
     NoObjectStores,
     #[error("cannot use the folder {}", .dir.display())]
     Folder { dir: PathBuf, source: std::io::Error },
+    #[cfg(feature = "s3")]
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
     #[error(transparent)]
     Store(#[from] object_store::Error),
 }
@@ -87,11 +93,7 @@ impl Location {
     /// this build.
     pub fn open(text: &str) -> Result<Self, LocationError> {
         if let Some(dir) = folder_of(text) {
-            // Automatic cleanup removes a folder when its last file is deleted.
-            let store = LocalFileSystem::new_with_prefix(&dir)?;
-            let store = store.with_fsync(true).with_automatic_cleanup(true);
-            let location = Self::within(Arc::new(store), Path::default(), text);
-            return Ok(Self { dir: Some(dir), ..location });
+            return Self::local(dir, text);
         }
 
         let bucket = text.strip_prefix("s3://").and_then(|rest| {
@@ -99,8 +101,25 @@ impl Location {
             (!bucket.is_empty()).then_some((bucket, root))
         });
         let (bucket, root) = bucket.ok_or_else(|| LocationError::Unknown(text.to_owned()))?;
+        Self::in_bucket(bucket, Path::from(root), text)
+    }
+
+    fn local(dir: PathBuf, name: &str) -> Result<Self, LocationError> {
+        // Automatic cleanup removes a folder when its last file is deleted.
+        let store = LocalFileSystem::new_with_prefix(&dir)?;
+        let store = store.with_fsync(true).with_automatic_cleanup(true);
+        Ok(Self { dir: Some(dir), ..Self::within(Arc::new(store), Path::default(), name) })
+    }
+
+    #[cfg(feature = "s3")]
+    fn in_bucket(bucket: &str, root: Path, name: &str) -> Result<Self, LocationError> {
         let Bucket { store, uploads } = Bucket::open(bucket)?;
-        Ok(Self { uploads, ..Self::within(store, Path::from(root), text) })
+        Ok(Self { uploads, ..Self::within(store, root, name) })
+    }
+
+    #[cfg(not(feature = "s3"))]
+    fn in_bucket(_: &str, _: Path, _: &str) -> Result<Self, LocationError> {
+        Err(LocationError::NoObjectStores)
     }
 
     /// The location `root` in an open store.
@@ -134,61 +153,61 @@ impl Location {
         }
     }
 
-    /// The folders in this location that are named like those of backups, oldest first. We touch no
-    /// others: they may be unreadable, like `lost+found`, or hold copies that an operator has set
-    /// aside.
-    async fn folders(&self) -> Result<Vec<Self>, object_store::Error> {
-        let mut found = self.store.list_with_delimiter(Some(&self.root)).await?.common_prefixes;
-        found.sort_unstable();
-
-        let names = found.iter().filter_map(Path::filename).filter(|name| is_backup_name(name));
-        Ok(names.map(|name| self.folder(name)).collect())
+    /// The folder for a backup that begins at this `time`, such as `2026-11-23T020000.123Z`.
+    pub(crate) fn folder_at(&self, time: TimestampMs) -> Self {
+        let date = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time.0) * 1_000_000);
+        let date = date.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+        let (hour, minute, second, ms) = date.time().as_hms_milli();
+        self.folder(&format!("{}T{hour:02}{minute:02}{second:02}.{ms:03}Z", date.date()))
     }
 
-    /// Returns this location if it holds a backup, and otherwise the newest complete backup in its
-    /// subfolders. The names of those folders begin with the time of the backup.
-    ///
-    /// If there is no backup at all, it also returns this location.
-    ///
-    /// # Errors
-    ///
-    /// If the store cannot be read.
-    pub async fn newest(self) -> Result<Self, object_store::Error> {
-        if !self.is_complete().await? {
-            for folder in self.folders().await?.into_iter().rev() {
-                if folder.is_complete().await? {
-                    return Ok(folder);
-                }
-                tracing::warn!(
-                    "skipping {folder}, which has no {MANIFEST}: that backup is running or was cut off"
-                );
+    pub(crate) fn folder_name(&self) -> &str {
+        self.name.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
+    }
+
+    /// The location of which this one is a folder.
+    pub(crate) fn parent(&self) -> Result<Option<Self>, LocationError> {
+        let parent = match &self.dir {
+            Some(dir) => {
+                let failed = |source| LocationError::Folder { dir: dir.clone(), source };
+                let dir = dir.canonicalize().map_err(failed)?;
+                dir.parent()
+                    .map(|parent| Self::local(parent.to_owned(), &parent.to_string_lossy()))
+                    .transpose()?
             }
-        }
-        Ok(self)
+            None => self.root.parent().map(|root| {
+                let name =
+                    self.name.trim_end_matches('/').rsplit_once('/').map_or("", |(name, _)| name);
+                Self { root, name: name.to_owned(), ..self.clone() }
+            }),
+        };
+        Ok(parent.map(|parent| Self { transferred: Arc::clone(&self.transferred), ..parent }))
     }
 
-    async fn is_complete(&self) -> Result<bool, object_store::Error> {
+    /// The folders in this location that are named like those of backups, ordered by name. We touch
+    /// no others: they may be unreadable, like `lost+found`, or hold copies that an operator has set
+    /// aside.
+    pub(crate) async fn folders(&self) -> Result<Vec<Self>, LocationError> {
+        let mut names: Vec<String> = if let Some(dir) = &self.dir {
+            // The store fails on any name that is not one of its paths.
+            local_folders(dir)
+                .map_err(|source| LocationError::Folder { dir: dir.clone(), source })?
+        } else {
+            let found = self.store.list_with_delimiter(Some(&self.root)).await?.common_prefixes;
+            found.iter().filter_map(Path::filename).map(str::to_owned).collect()
+        };
+
+        names.retain(|name| is_backup_name(name));
+        names.sort_unstable();
+        Ok(names.iter().map(|name| self.folder(name)).collect())
+    }
+
+    pub(crate) async fn is_complete(&self) -> Result<bool, object_store::Error> {
         match self.store.head(&self.root.clone().join(MANIFEST)).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(error) => Err(error),
         }
-    }
-
-    /// The complete backups in the folders of this location that `operator` has signed, the oldest
-    /// first.
-    pub(crate) async fn backups(
-        &self,
-        operator: &OperatorPublic,
-    ) -> Result<Vec<(Self, Manifest)>, object_store::Error> {
-        let mut backups = Vec::new();
-        for folder in self.folders().await? {
-            if let Ok(manifest) = folder.read_manifest(operator).await {
-                backups.push((folder, manifest));
-            }
-        }
-        backups.sort_by_key(|(_, manifest)| manifest.taken_ms);
-        Ok(backups)
     }
 
     /// Removes the backup in this location. The manifest is deleted last. If the removal is
@@ -198,24 +217,39 @@ impl Location {
         let manifest = self.root.clone().join(MANIFEST);
         let files: Vec<_> = self.store.list(Some(&self.root)).try_collect().await?;
         for file in files.iter().filter(|file| file.location != manifest) {
-            self.store.delete(&file.location).await?;
+            self.delete(&file.location).await?;
         }
-        match self.store.delete(&manifest).await {
+        self.delete(&manifest).await
+    }
+
+    /// Removes a backup that has failed, with its half-written files.
+    pub(crate) async fn discard(&self) -> Result<(), LocationError> {
+        self.delete(&self.root.clone().join(MANIFEST)).await?;
+        if self.dir.as_ref().is_none_or(|dir| dir.exists()) {
+            self.remove_files().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a file, which a retry or another job may have done already.
+    async fn delete(&self, file: &Path) -> Result<(), object_store::Error> {
+        match self.store.delete(file).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
-            removed => removed,
+            deleted => deleted,
         }
     }
 
     /// Removes the files of the backups in the folders of this location that were cut off, and
-    /// began before the backup with the folder name `before`. Returns their locations.
+    /// began `before` this time. Returns their locations.
     ///
     /// # Errors
     ///
     /// If the store cannot be listed, or a file cannot be deleted.
-    pub async fn remove_incomplete(&self, before: &str) -> Result<Vec<Self>, LocationError> {
+    pub async fn remove_incomplete(&self, before: TimestampMs) -> Result<Vec<Self>, LocationError> {
+        let before = self.folder_at(before);
         let mut removed = Vec::new();
         for folder in self.folders().await? {
-            let is_old = folder.root.filename().is_some_and(|name| name < before);
+            let is_old = folder.folder_name() < before.folder_name();
             if is_old && !folder.is_complete().await? && folder.remove_files().await? {
                 removed.push(folder);
             }
@@ -237,7 +271,7 @@ impl Location {
             file.location.filename().is_some_and(|name| name.starts_with(FILE_PREFIX))
         });
         for file in &files {
-            self.store.delete(&file.location).await?;
+            self.delete(&file.location).await?;
         }
         Ok(!files.is_empty())
     }
@@ -292,7 +326,7 @@ impl fmt::Display for Location {
     }
 }
 
-type ByteStream = BoxStream<'static, Result<Bytes, object_store::Error>>;
+pub(crate) type ByteStream = BoxStream<'static, Result<Bytes, object_store::Error>>;
 
 /// A file that is being read. The store's client retries by itself, but gives up three minutes
 /// after a request began, however well its bytes flow.
@@ -331,6 +365,12 @@ fn is_backup_name(name: &str) -> bool {
     masked.eq(FOLDER_PATTERN.chars())
 }
 
+fn local_folders(dir: &std::path::Path) -> io::Result<Vec<String>> {
+    let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+    let folders = entries.into_iter().filter(|entry| entry.path().is_dir());
+    Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
 /// Removes a backup's files from `dir`, and `dir` itself if nothing else is in it. Returns whether
 /// there were any.
 fn remove_local_files(dir: &std::path::Path) -> io::Result<bool> {
@@ -352,56 +392,6 @@ fn remove_local_files(dir: &std::path::Path) -> io::Result<bool> {
 fn folder_of(text: &str) -> Option<PathBuf> {
     let path = text.strip_prefix("file://").unwrap_or(text);
     (!path.is_empty() && !path.contains("://")).then(|| PathBuf::from(path))
-}
-
-/// The two clients of a bucket; see [`Location`].
-struct Bucket {
-    store: Arc<dyn ObjectStore>,
-    uploads: Arc<dyn ObjectStore>,
-}
-
-impl Bucket {
-    #[cfg(feature = "s3")]
-    fn open(name: &str) -> Result<Self, LocationError> {
-        use std::time::Duration;
-
-        use object_store::{RetryConfig, aws::AmazonS3Builder};
-
-        // This fails if the process already has a crypto provider. The HTTP client then uses that
-        // one.
-        let _ = oncekey_http::crypto_provider().install_default();
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(name);
-        if std::env::var_os("AWS_CONNECT_TIMEOUT").is_none() {
-            // The default of five seconds includes the DNS lookup, which takes that long if one
-            // name server is down.
-            builder = builder.with_config("aws_connect_timeout".parse()?, "25s");
-        }
-
-        // By default, the client gives up after ten retries, which may take only a few seconds.
-        let retry_for = |minutes: u64| RetryConfig {
-            retry_timeout: Duration::from_secs(minutes * 60),
-            max_retries: usize::MAX,
-            ..RetryConfig::default()
-        };
-
-        // A download fails if the bucket is silent, not if it is slow.
-        let store = builder.clone().with_retry(retry_for(3));
-        let store = store.with_config("aws_read_timeout".parse()?, "30s");
-        let store = store.with_config("aws_timeout".parse()?, "24h");
-
-        // The client does not see how far an upload has got. But the kernel does, and the client
-        // has it close a connection on which the bucket takes no bytes for 30 seconds. This timeout
-        // is for a bucket that takes a whole part and never answers. A retry is not signed again,
-        // and S3 accepts a signature for 15 minutes.
-        let uploads = builder.with_retry(retry_for(14));
-        let uploads = uploads.with_config("aws_timeout".parse()?, "12m");
-        Ok(Self { store: Arc::new(store.build()?), uploads: Arc::new(uploads.build()?) })
-    }
-
-    #[cfg(not(feature = "s3"))]
-    fn open(_: &str) -> Result<Self, LocationError> {
-        Err(LocationError::NoObjectStores)
-    }
 }
 
 #[cfg(test)]
@@ -452,7 +442,8 @@ mod tests {
         }
 
         let root = Location::open(dir.path().to_str().unwrap()).unwrap();
-        assert_eq!(root.remove_incomplete("2026-11-23T020000.000Z").await.unwrap().len(), 2);
+        let november_23 = TimestampMs(1_795_399_200_000);
+        assert_eq!(root.remove_incomplete(november_23).await.unwrap().len(), 2);
         let exists = |name: &str| dir.path().join(name).exists();
         assert_eq!((removed.map(exists), kept.map(exists)), ([false; 2], [true; 5]));
         assert!(!exists("2026-11-21T020000.000Z"));

@@ -11,7 +11,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const FORMAT: u32 = 10;
+/// The format of the first cluster version, whose used keys are not packed.
+const FIRST_FORMAT: u32 = 10;
+const FORMAT: u32 = 11;
+
+/// The format of the backups of a cluster with this `version`. Until it is finalized, the earlier
+/// release must be able to restore them.
+pub(crate) fn format_of(version: ClusterVersion) -> u32 {
+    if version == ClusterVersion::FIRST { FIRST_FORMAT } else { FORMAT }
+}
 
 /// Describes a backup and its files. A field that a later release has added is covered by the
 /// signature and otherwise ignored, but another format version is an error.
@@ -24,8 +32,15 @@ pub struct Manifest {
     pub cluster_id: String,
     /// The cluster's epoch. A restored cluster gets a higher one.
     pub epoch: Epoch,
-    /// When the backup was started, by the clock of the machine that took it.
+    /// When the backup was started, by the cluster's clock if that had a time.
     pub taken_ms: TimestampMs,
+    /// Its position among the backups of its location. Release 0.1 writes none, and takes `taken_ms`
+    /// from the machine of the job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
+    /// The latest `taken_ms` of the backups without a number that the location had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_ms: Option<TimestampMs>,
     /// Whether the backup was read from individual replicas without a quorum, and so may lack the
     /// newest writes.
     pub without_quorum: bool,
@@ -65,7 +80,7 @@ pub enum ManifestError {
     Store(#[from] object_store::Error),
     #[error("the manifest is damaged")]
     Malformed(#[source] serde_json::Error),
-    #[error("the backup has format {0}, this program supports format {FORMAT}")]
+    #[error("the backup has format {0}, this program supports formats {FIRST_FORMAT} and {FORMAT}")]
     Format(u32),
     #[error(
         "the backup has cluster version {0}, which this program does not support: use a later program"
@@ -82,6 +97,12 @@ pub enum ManifestError {
 }
 
 impl Manifest {
+    /// Whether the backup is of a cluster with this [lineage](BackupId::lineage). That is the id of
+    /// the first cluster, or comes from the backup of release 0.1 from which one was restored.
+    pub(crate) fn has_lineage(&self, lineage: u64) -> bool {
+        self.backup.lineage() == lineage || self.cluster_id == format!("{lineage:016x}")
+    }
+
     /// Signs and encodes the manifest.
     pub(crate) fn encode(
         mut self,
@@ -106,7 +127,7 @@ impl Manifest {
         // Read the format alone first, because another format may have other fields.
         let AnyFormat { format } =
             AnyFormat::deserialize(&json).map_err(ManifestError::Malformed)?;
-        if format != FORMAT {
+        if !(FIRST_FORMAT..=FORMAT).contains(&format) {
             return Err(ManifestError::Format(format));
         }
 
@@ -175,6 +196,8 @@ pub(crate) mod tests {
             cluster_id: "c1".into(),
             epoch: Epoch::FIRST,
             taken_ms: TimestampMs(1_790_000_000_000),
+            number: None,
+            after_ms: None,
             without_quorum: false,
             program: "0.1.0".into(),
             cluster_version: ClusterVersion::FIRST,

@@ -11,8 +11,17 @@
 //! secret keys, but it does contain every user name.
 //!
 //! Each user's data is consistent; different files may be from different times.
+//!
+//! [`NextBackup`] adds a backup to the chain of a location, and [`newest`] finds its end. [`Changes`]
+//! compares a backup with what has happened since, for [`restore()`] and [`export()`].
 
+#[cfg(feature = "s3")]
+mod bucket;
+mod chain;
+mod changes;
+mod devices;
 mod erasures;
+mod export;
 mod frames;
 #[cfg(feature = "test-util")]
 pub mod fuzzing;
@@ -24,12 +33,20 @@ mod retention;
 mod take;
 mod verify;
 
-pub use erasures::{ErasurePlan, ErasuresError, RecordedErasures};
+#[cfg(feature = "s3")]
+pub use bucket::BucketError;
+pub use chain::{ChainError, newest};
+pub use changes::{Changes, CorrectedBackup};
+pub use devices::CurrentDevices;
+pub use erasures::{LaterErasuresError, RecordedErasures, later_erasures};
+pub use export::{ExportError, Exported, export};
 pub use frames::StreamError;
 pub use location::{Location, LocationError};
 pub use manifest::{BackupFile, Manifest, ManifestError};
 pub use oncekey_state_machine::BackupTotals;
 pub use restore::{RestoreError, restore};
-pub use retention::prune;
-pub use take::{ReadFrom, TakeError, take};
+pub use retention::{PruneError, prune};
+pub use take::{NextBackup, ReadFrom, TakeError};
 pub use verify::{VerifiedBackup, VerifyError, verify};
+
+pub use crate::lines::RecordsError;

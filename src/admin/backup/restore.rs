@@ -5,19 +5,16 @@
 
 use oncekey_api::{
     Code,
-    backup::{Erasures, Restore, Restored},
+    backup::{Erasures, Removals, Restore, Restored},
     operator::epoch_statement,
     path,
 };
+use oncekey_state_machine::{ClusterVersion, snapshot};
 use oncekey_types::{Epoch, TimestampMs};
 use oncekey_x3dh::keys::OperatorKeyPair;
 
 use crate::{
-    backup::{
-        erasures::ErasurePlan,
-        manifest::BackupFile,
-        verify::{VerifiedBackup, VerifyError},
-    },
+    backup::{changes::CorrectedBackup, manifest::BackupFile, verify::VerifyError},
     nodes::{Admin, AdminError},
 };
 
@@ -43,12 +40,18 @@ pub enum RestoreError {
          because the names may have new owners by now: see \"After a restore\" in docs/operate/erasure.md"
     )]
     TooLateToErase,
+    /// An earlier run has finished the restore with devices that should be left out.
+    #[error(
+        "the cluster is already serving, and was restored with devices that this list lacks; they are not \
+         removed, because their ids may have new owners by now: have your backend remove them"
+    )]
+    TooLateToRemove,
     #[error(transparent)]
     Admin(#[from] AdminError),
 }
 
-/// Restores a `verified` backup into the new cluster that `admin` reaches, and calls `progress`
-/// after each file. The cluster serves only after it has also applied the `erasures`.
+/// Restores a backup into the new cluster that `admin` reaches, and calls `progress`
+/// after each file. The cluster serves only after it has also applied the erasures and removals.
 ///
 /// The cluster gets a new epoch, which is the time `now` in milliseconds. `operator` signs that
 /// epoch. Without the signature, devices that know the operator's key refuse the cluster.
@@ -58,25 +61,31 @@ pub enum RestoreError {
 /// - [`RestoreError::Clock`] or [`RestoreError::ImplausibleEpoch`] if there is no epoch that is
 ///   safe to sign.
 /// - [`RestoreError::Backup`] if a file is unreadable, or has changed since it was verified.
-/// - [`RestoreError::TooLateToErase`] if an earlier run has finished without some of the erasures.
+/// - [`RestoreError::TooLateToErase`] or [`RestoreError::TooLateToRemove`] if an earlier run has
+///   finished without some of the corrections.
 /// - [`RestoreError::Admin`] if the cluster refuses or does not answer. Calling again continues the
 ///   restore.
 pub async fn restore(
     admin: &Admin,
-    verified: &VerifiedBackup,
-    erasures: &ErasurePlan,
+    corrected: &CorrectedBackup,
     operator: Option<&OperatorKeyPair>,
     now: TimestampMs,
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Restored, RestoreError> {
+    let CorrectedBackup { backup: verified, later_erasures, erasures, removals, .. } = corrected;
     let manifest = &verified.manifest;
-    let earliest = Epoch(manifest.taken_ms.0).max(manifest.epoch);
+
+    // A backup without a number has the time of its job's machine, which may have been far ahead.
+    let taken = manifest.number.map_or(Epoch::FIRST, |_| Epoch(manifest.taken_ms.0));
+    let earliest = taken.max(manifest.epoch);
     if Epoch(now.0) <= earliest {
         return Err(RestoreError::Clock { now, taken: manifest.taken_ms });
     }
 
     let backup = manifest.backup;
-    let cluster_version = manifest.cluster_version;
+    let needed = if removals.is_empty() { ClusterVersion::FIRST } else { ClusterVersion::SECOND };
+    let cluster_version = manifest.cluster_version.max(needed);
+
     // First ask whether an interrupted restore has already chosen an epoch. A request with
     // `Epoch::FIRST` and no signature is only such an inquiry.
     let inquiry = Restore { backup, cluster_version, epoch: Epoch::FIRST, signature: None };
@@ -94,28 +103,41 @@ pub async fn restore(
     // Load the users, unless an earlier run has already finished the restore.
     if !started.is_done {
         let records = path::restore_records(backup, epoch);
+        for chunk in snapshot::chunks_of(later_erasures.records()) {
+            admin.post_bytes(&records, chunk.into()).await?;
+        }
         for file in &manifest.files {
-            let put = async |chunk| Ok::<_, RestoreError>(admin.post_bytes(&records, chunk).await?);
-            verified.read_again(file, put).await?;
+            let mut chunks = verified.read_again(file).await?;
+            while let Some(chunk) = chunks.next().await? {
+                admin.post_bytes(&records, chunk).await?;
+            }
             progress(file);
         }
     }
 
-    // Repeat the erasures. If an earlier run has finished, the cluster accepts only those that it
-    // has already applied.
-    for part in erasures.erasures.chunks(Erasures::MAX) {
+    // Repeat the erasures and removals. If an earlier run has finished, the cluster accepts only
+    // those that it has already applied.
+    for part in erasures.chunks(Erasures::MAX) {
         let part = Erasures { erasures: part.to_vec() };
-        match admin.erase_again(&path::restore_erasures(backup, epoch), &part).await {
-            Err(AdminError::Refused { problem, .. }) if problem.code == Code::ClusterNotNew => {
-                return Err(RestoreError::TooLateToErase);
-            }
-            result => result?,
-        }
+        let sent = admin.send(&path::restore_erasures(backup, epoch), &part).await;
+        sent.map_err(|error| if_too_late(error, RestoreError::TooLateToErase))?;
+    }
+    for part in removals.chunks(Erasures::MAX) {
+        let part = Removals { removals: part.to_vec() };
+        let sent = admin.send(&path::restore_removals(backup, epoch), &part).await;
+        sent.map_err(|error| if_too_late(error, RestoreError::TooLateToRemove))?;
     }
 
     // End the restore, so that the cluster begins to serve.
     let end = path::restore_end(backup, epoch);
     Ok(admin.post(&end, &serde_json::json!({})).await?)
+}
+
+fn if_too_late(error: AdminError, too_late: RestoreError) -> RestoreError {
+    match error {
+        AdminError::Refused { problem, .. } if problem.code == Code::ClusterNotNew => too_late,
+        error => error.into(),
+    }
 }
 
 /// Chooses the only epoch that this run signs. `begun` is the epoch that the cluster reports:

@@ -2,17 +2,18 @@
 
 use std::io;
 
-use oncekey_api::path;
+use oncekey_api::{backup::Plan, path};
 use oncekey_state_machine::{BackupTotals, ClusterVersion};
 use oncekey_types::{BackupId, ByteString, HashRange, TimestampMs};
-use oncekey_x3dh::keys::OperatorKeyPair;
+use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::{
     backup::{
+        chain::{Chain, ChainError},
         frames::{Frames, StreamError, Summary},
         location::{FILE_PREFIX, Location},
-        manifest::{BackupFile, FORMAT, Manifest, ManifestError},
+        manifest::{BackupFile, Manifest, ManifestError, format_of},
         replicas::Replicas,
     },
     nodes::{Admin, AdminError, MixedClusters, UserStream},
@@ -37,6 +38,8 @@ pub enum TakeError {
     Admin(#[from] AdminError),
     #[error(transparent)]
     MixedClusters(#[from] MixedClusters),
+    #[error(transparent)]
+    Chain(#[from] ChainError),
     /// The records of the cluster may have fields that this program cannot check.
     #[error(
         "the cluster has version {0}, which this program does not support: take the backup with the \
@@ -67,50 +70,93 @@ pub enum TakeError {
     Unrecorded(#[source] AdminError),
 }
 
-/// Takes a backup of the cluster of `admin`, signs it with the key of `operator` and writes it to
-/// `location`, which must be new. Calls `progress` after each file.
-///
-/// # Errors
-///
-/// After [`TakeError::Unrecorded`], the backup is complete and usable. After any other error, such
-/// as unreachable nodes or a failed write, the function tries to delete everything in `location`.
-pub async fn take(
-    admin: &Admin,
-    location: &Location,
-    operator: &OperatorKeyPair,
-    now: TimestampMs,
-    read_from: ReadFrom,
-    progress: impl FnMut(&BackupFile),
-) -> Result<Manifest, TakeError> {
-    let manifest = match write(admin, location, operator, now, read_from, progress).await {
-        Ok(manifest) => manifest,
-        Err(error) => {
-            if let Err(error) = location.remove().await {
-                tracing::warn!(%error, "cannot remove the incomplete backup in {location}");
-            }
-            return Err(error);
-        }
-    };
+/// A backup that may be added to the chain of a location.
+pub struct NextBackup {
+    /// The cluster, as it was when the backup began.
+    pub cluster: Plan,
+    /// The backup's own folder.
+    pub location: Location,
+    pub taken_ms: TimestampMs,
+    number: u64,
+    after_ms: Option<TimestampMs>,
+}
 
-    if read_from == ReadFrom::Quorum {
-        admin.record(manifest.backup).await.map_err(TakeError::Unrecorded)?;
+impl NextBackup {
+    /// Checks that the cluster of `admin` may add a backup to `root`, and writes nothing. The backup
+    /// has the cluster's time, or `now` if the cluster has none.
+    ///
+    /// # Errors
+    ///
+    /// If the nodes or `root` cannot be read, or `root` belongs to another cluster.
+    pub async fn begin(
+        admin: &Admin,
+        root: &Location,
+        operator: &OperatorPublic,
+        now: TimestampMs,
+    ) -> Result<Self, TakeError> {
+        let cluster = admin.plan().await?;
+        if cluster.cluster_version > ClusterVersion::READABLE {
+            return Err(TakeError::ClusterVersion(cluster.cluster_version));
+        }
+
+        let chain = Chain::read(root, operator).await?;
+        chain.admit(&cluster)?;
+        let taken_ms = cluster.time.unwrap_or(now);
+        Ok(Self {
+            cluster,
+            location: root.folder_at(taken_ms),
+            taken_ms,
+            number: chain.next_number(),
+            after_ms: chain.latest_unnumbered(),
+        })
     }
-    Ok(manifest)
+
+    /// Takes the backup, and signs it with the key of `operator`. Calls `progress` after each file.
+    ///
+    /// # Errors
+    ///
+    /// After [`TakeError::Unrecorded`], the backup is complete and usable. After any other error,
+    /// such as unreachable nodes or a failed write, the function tries to delete what it has written.
+    pub async fn take(
+        &self,
+        admin: &Admin,
+        operator: &OperatorKeyPair,
+        read_from: ReadFrom,
+        progress: impl FnMut(&BackupFile),
+    ) -> Result<Manifest, TakeError> {
+        let manifest = match write(admin, self, operator, read_from, progress).await {
+            Ok(manifest) => manifest,
+            Err(error) => {
+                if let Err(error) = self.location.discard().await {
+                    tracing::warn!(%error, "cannot remove the incomplete backup in {}", self.location);
+                }
+                return Err(error);
+            }
+        };
+
+        if read_from == ReadFrom::Quorum {
+            admin.record(manifest.backup).await.map_err(TakeError::Unrecorded)?;
+        }
+        Ok(manifest)
+    }
+
+    /// The [lineage](BackupId::lineage) of the cluster.
+    fn lineage(&self) -> u64 {
+        let own = || u64::from_str_radix(&self.cluster.cluster_id, 16).unwrap_or_default();
+        self.cluster.restored_from.map_or_else(own, BackupId::lineage)
+    }
 }
 
 /// Writes the files of a backup, and then its manifest.
 async fn write(
     admin: &Admin,
-    location: &Location,
+    next: &NextBackup,
     operator: &OperatorKeyPair,
-    now: TimestampMs,
     read_from: ReadFrom,
     mut progress: impl FnMut(&BackupFile),
 ) -> Result<Manifest, TakeError> {
-    let plan = admin.plan().await?;
-    if plan.cluster_version > ClusterVersion::READABLE {
-        return Err(TakeError::ClusterVersion(plan.cluster_version));
-    }
+    let location = &next.location;
+    let plan = next.cluster.clone();
 
     let mut replicas = match read_from {
         ReadFrom::Quorum => None,
@@ -143,12 +189,14 @@ async fn write(
 
     files.reverse();
     let manifest = Manifest {
-        format: FORMAT,
-        backup: BackupId(rand::random()),
+        format: format_of(cluster_version),
+        backup: BackupId::new(next.lineage(), rand::random()),
         cluster: plan.cluster,
         cluster_id: plan.cluster_id,
         epoch: plan.epoch,
-        taken_ms: now,
+        taken_ms: next.taken_ms,
+        number: Some(next.number),
+        after_ms: next.after_ms,
         without_quorum: read_from == ReadFrom::NewestReplica,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_version,
@@ -190,6 +238,12 @@ async fn take_file(
             Ok(Summary { sha256, bytes, totals }) => {
                 return Ok(BackupFile { name, hashes, bytes, sha256, totals });
             }
+            // A bucket no longer knows an upload that it has completed, so the retry after a lost
+            // reply fails.
+            Err(CopyError::Store(error)) if error.kind() == io::ErrorKind::NotFound => {
+                tracing::warn!(name, %error, "the bucket has lost an upload");
+                reason = error.to_string();
+            }
             Err(CopyError::Store(error)) => return Err(TakeError::Store(error)),
             Err(CopyError::Stream(error)) => {
                 tracing::warn!(name, error, "a node broke off a file of the backup");
@@ -225,7 +279,7 @@ async fn copy(
         while let Some(bytes) = stream.next().await.map_err(CopyError::Stream)? {
             location.count_transferred(bytes.len());
             frames.push(&bytes);
-            while let Some(frame) = frames.next()? {
+            while let Some((frame, _)) = frames.next()? {
                 writer.put(frame).await.map_err(|error| CopyError::Store(error.into()))?;
             }
         }

@@ -1,15 +1,16 @@
 //! Verifies a backup.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, slice};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
+use oncekey_state_machine::{snapshot, state::Record};
 use oncekey_x3dh::keys::OperatorPublic;
 use sha2::{Digest as _, Sha256};
 
 use crate::backup::{
-    frames::{Frames, LENGTH_BYTES, StreamError, Summary},
-    location::Location,
+    frames::{Frames, LENGTH_BYTES, StreamError, Summary, split_frame},
+    location::{ByteStream, Location},
     manifest::{BackupFile, Manifest, ManifestError},
 };
 
@@ -27,6 +28,18 @@ pub enum VerifyError {
     Changed(String),
 }
 
+impl VerifyError {
+    /// Whether the backup itself is bad, and not just out of reach.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Read(_, error) | Self::Manifest(ManifestError::Store(error)) => {
+                matches!(error, object_store::Error::NotFound { .. })
+            }
+            Self::Manifest(_) | Self::Stream(..) | Self::FileMismatch(_) | Self::Changed(_) => true,
+        }
+    }
+}
+
 /// A backup that [`verify`] has accepted.
 ///
 /// A restore reads the files a second time, and anyone who can write to the location could have
@@ -37,34 +50,67 @@ pub enum VerifyError {
 pub struct VerifiedBackup {
     pub manifest: Manifest,
     location: Location,
-    /// The SHA-256 of each chunk, by the name of its file.
+    /// The SHA-256 of each frame, by the name of its file.
     digests: BTreeMap<String, Vec<[u8; 32]>>,
 }
 
 impl VerifiedBackup {
-    /// Reads `file` again, and calls `each` with its chunks. If a chunk has changed since it was
-    /// verified, this fails without passing that chunk to `each`.
-    pub(crate) async fn read_again<E: From<VerifyError>>(
-        &self,
-        file: &BackupFile,
-        mut each: impl AsyncFnMut(Bytes) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut digests = self.digests.get(&file.name).into_iter().flatten();
-        let pass_on = async |chunk: Bytes| {
-            if digests.next() != Some(&digest_of(&chunk)) {
-                return Err(E::from(VerifyError::Changed(file.name.clone())));
-            }
-            each(chunk).await
-        };
-        read_file(&self.location, file, pass_on).await
+    /// Reads `file` again.
+    pub(crate) async fn read_again<'a>(
+        &'a self,
+        file: &'a BackupFile,
+    ) -> Result<Chunks<'a>, VerifyError> {
+        let bytes =
+            self.location.read(&file.name).await.map_err(|error| unreadable(file, error))?;
+        let digests = self.digests.get(&file.name).map_or(&[][..], Vec::as_slice).iter();
+        Ok(Chunks { location: &self.location, file, bytes, buffer: BytesMut::new(), digests })
     }
 }
 
-fn digest_of(chunk: &[u8]) -> [u8; 32] {
-    Sha256::digest(chunk).into()
+/// The chunks of a file that has been verified.
+pub(crate) struct Chunks<'a> {
+    location: &'a Location,
+    file: &'a BackupFile,
+    bytes: ByteStream,
+    buffer: BytesMut,
+    digests: slice::Iter<'a, [u8; 32]>,
 }
 
-/// Reads and checks the whole backup at `location`, which `operator` must have signed.
+impl Chunks<'_> {
+    /// Returns the next chunk, or fails if that has changed since it was verified.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, VerifyError> {
+        let Some(digest) = self.digests.next() else { return Ok(None) };
+        let changed = || VerifyError::Changed(self.file.name.clone());
+        loop {
+            if let Some(frame) = split_frame(&mut self.buffer).map_err(|_| changed())? {
+                let is_same = digest_of(&frame) == *digest;
+                return is_same.then(|| Some(frame.slice(LENGTH_BYTES..))).ok_or_else(changed);
+            }
+
+            let bytes =
+                self.bytes.try_next().await.map_err(|error| unreadable(self.file, error))?;
+            let bytes = bytes.ok_or_else(changed)?;
+            self.location.count_transferred(bytes.len());
+            self.buffer.extend_from_slice(&bytes);
+        }
+    }
+
+    pub(crate) async fn next_records(&mut self) -> Result<Option<Vec<Record>>, VerifyError> {
+        let records = self.next().await?.map(|chunk| snapshot::records_of(&chunk)).transpose();
+        records.map_err(|error| VerifyError::Stream(self.file.name.clone(), error.into()))
+    }
+}
+
+fn digest_of(frame: &[u8]) -> [u8; 32] {
+    Sha256::digest(frame).into()
+}
+
+fn unreadable(file: &BackupFile, error: object_store::Error) -> VerifyError {
+    VerifyError::Read(file.name.clone(), error)
+}
+
+/// Reads and checks the whole backup at `location`, which `operator` must have signed. It calls
+/// `each` with every record, which may be forged unless this function succeeds.
 ///
 /// # Errors
 ///
@@ -74,58 +120,53 @@ fn digest_of(chunk: &[u8]) -> [u8; 32] {
 pub async fn verify(
     location: &Location,
     operator: &OperatorPublic,
+    mut each: impl FnMut(&Record),
 ) -> Result<VerifiedBackup, VerifyError> {
     let manifest = location.read_manifest(operator).await?;
 
     let mut digests = BTreeMap::new();
     for file in &manifest.files {
-        let mut of_file = Vec::new();
-        let remember = async |chunk: Bytes| {
-            of_file.push(digest_of(&chunk));
-            Ok::<_, VerifyError>(())
-        };
-        read_file(location, file, remember).await?;
-        digests.insert(file.name.clone(), of_file);
+        digests.insert(file.name.clone(), verify_file(location, file, &mut each).await?);
     }
     Ok(VerifiedBackup { manifest, location: location.clone(), digests })
 }
 
-/// Reads and checks a file, and calls `each` with every chunk. The chunks count as verified only
-/// after this function has returned successfully.
-pub(crate) async fn read_file<E: From<VerifyError>>(
+/// Returns the digests of the file's frames.
+async fn verify_file(
     location: &Location,
     file: &BackupFile,
-    mut each: impl AsyncFnMut(Bytes) -> Result<(), E>,
-) -> Result<(), E> {
-    let unreadable = |source| VerifyError::Read(file.name.clone(), source);
+    mut each: impl FnMut(&Record),
+) -> Result<Vec<[u8; 32]>, VerifyError> {
     let damaged = |source| VerifyError::Stream(file.name.clone(), source);
 
-    let mut bytes = location.read(&file.name).await.map_err(unreadable)?;
+    let mut bytes = location.read(&file.name).await.map_err(|error| unreadable(file, error))?;
     let mut frames = Frames::new(file.hashes);
-    while let Some(bytes) = bytes.try_next().await.map_err(unreadable)? {
+    let mut digests = Vec::new();
+    while let Some(bytes) = bytes.try_next().await.map_err(|error| unreadable(file, error))? {
         location.count_transferred(bytes.len());
         frames.push(&bytes);
-        while let Some(frame) = frames.next().map_err(damaged)? {
-            each(frame.slice(LENGTH_BYTES..)).await?;
+        while let Some((frame, records)) = frames.next().map_err(damaged)? {
+            digests.push(digest_of(&frame));
+            records.iter().for_each(&mut each);
         }
     }
 
     let Summary { sha256, bytes, totals } = frames.finish().map_err(damaged)?;
     if sha256 != file.sha256 || bytes != file.bytes || totals != file.totals {
-        return Err(VerifyError::FileMismatch(file.name.clone()).into());
+        return Err(VerifyError::FileMismatch(file.name.clone()));
     }
-    Ok(())
+    Ok(digests)
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::Arc;
 
     use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
     use oncekey_state_machine::{
         BackupTotals, apply,
         command::{Batch, Command, Policy, PublishKeys},
-        snapshot::{Writer, records_of},
+        snapshot::Writer,
         state::MemoryState,
     };
     use oncekey_types::{DeviceId, HashRange, LogIndex, TimestampMs};
@@ -185,23 +226,38 @@ mod tests {
     async fn back_up(store: &Arc<InMemory>, users: u64) -> Location {
         let store: Arc<dyn ObjectStore> = store.clone();
         let location = Location::within(store, Path::from("a/backup"), "memory");
-        write(&location, &state(users, |_| {}), &HALVES).await;
+        write(&location, manifest(), users).await;
         location
     }
 
-    async fn write(location: &Location, state: &MemoryState, ranges: &[HashRange]) {
-        let mut manifest = Manifest { files: Vec::new(), ..manifest() };
+    pub(crate) async fn write(location: &Location, manifest: Manifest, users: u64) {
+        write_state(location, manifest, &state(users, |_| {}), &HALVES).await;
+    }
+
+    async fn verify(
+        location: &Location,
+        operator: &OperatorPublic,
+    ) -> Result<VerifiedBackup, VerifyError> {
+        super::verify(location, operator, |_| {}).await
+    }
+
+    async fn write_state(
+        location: &Location,
+        mut manifest: Manifest,
+        state: &MemoryState,
+        ranges: &[HashRange],
+    ) {
+        manifest.files.clear();
         manifest.totals = BackupTotals::default();
         for &hashes in ranges {
             let name = format!("users-{:08x}.backup", hashes.start);
-            let mut writer =
-                Writer::backup(hashes, oncekey_state_machine::Checksum::of(state).unwrap());
+            let mut writer = Writer::packed_backup(hashes, None);
             let mut frames = Frames::new(hashes);
             let mut to = location.writer(&name);
             while let Some(chunk) = writer.next_chunk(state).unwrap() {
                 frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());
                 frames.push(&chunk);
-                to.put(frames.next().unwrap().unwrap()).await.unwrap();
+                to.put(frames.next().unwrap().unwrap().0).await.unwrap();
             }
             to.shutdown().await.unwrap();
             let Summary { sha256, bytes, totals } = frames.finish().unwrap();
@@ -226,7 +282,8 @@ mod tests {
             randomize(publish, &mut rng);
         };
         let state = state(users.parse().unwrap(), edit);
-        write(&Location::create(&place).unwrap(), &state, &[HashRange::ALL]).await;
+        write_state(&Location::create(&place).unwrap(), manifest(), &state, &[HashRange::ALL])
+            .await;
     }
 
     #[tokio::test]
@@ -249,18 +306,20 @@ mod tests {
         let location = back_up(&store, 20).await;
         let backup = verify(&location, operator().public()).await.unwrap();
         let file = &backup.manifest.files[0];
-        let mut records = 0;
-        let count = async |chunk: Bytes| {
-            records += records_of(&chunk).unwrap().len();
-            Ok::<_, VerifyError>(())
+        let count = async || {
+            let mut chunks = backup.read_again(file).await.unwrap();
+            let mut count = 0;
+            loop {
+                match chunks.next_records().await {
+                    Ok(Some(records)) => count += records.len(),
+                    end => return (count, end.err()),
+                }
+            }
         };
-        back_up(&store, 40).await;
-        let replaced = backup.read_again(file, count).await.unwrap_err();
-        assert_eq!(records, 0);
-        assert!(matches!(replaced, VerifyError::Changed(_)), "{replaced}");
+        assert!(matches!(count().await, (1.., None)));
 
-        back_up(&store, 20).await;
-        backup.read_again(file, async |_| Ok::<_, VerifyError>(())).await.unwrap();
+        back_up(&store, 40).await;
+        assert!(matches!(count().await, (0, Some(VerifyError::Changed(_)))));
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@
 mod check;
 mod deadline;
 mod effect;
+mod fence;
 mod view;
 
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
@@ -17,6 +18,7 @@ use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{
     alarm::{Alarm, Severity},
+    backup::Fence,
     cluster::{
         Cluster, Drain, Init, Join, MemberState, NodeIds, Pause, Regions, Replace, Replicas, Split,
     },
@@ -38,7 +40,8 @@ use crate::{
 };
 
 /// The default timeout of a change that copies no data.
-const TIMEOUT: Timeout = Timeout::Total(Duration::from_secs(60));
+const TIMEOUT: Timeout = Timeout::Total(Duration::from_secs(TIMEOUT_S));
+const TIMEOUT_S: u64 = 60;
 /// The default timeout of the other commands, which take hours with large shards.
 const MOVE_TIMEOUT: Timeout = Timeout::WithoutProgress(Duration::from_secs(600));
 /// Timeout of the request for a change. A request to replace a node may take a minute.
@@ -76,8 +79,8 @@ pub(crate) struct Arguments {
     /// Print the node's response as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// How long to wait for the command to complete. Default: 60 for init, pause, resume and
-    /// finalize. The other commands wait as long as there is progress, and give up after ten
+    /// How long to wait for the command to complete. Default: 60 for init, pause, resume, fence
+    /// and finalize. The other commands wait as long as there is progress, and give up after ten
     /// minutes without any.
     #[arg(long, global = true, value_name = "SECONDS",
           value_parser = clap::value_parser!(u64).range(1..=7 * 24 * 3600))]
@@ -104,6 +107,19 @@ enum Command {
     /// node uses at most half a CPU core for the scrub. A node that finds damage repairs its
     /// replica from the others. The exit code is 0 only if every replica on every node was intact.
     Check,
+    /// Stop the cluster from acknowledging writes, so that a last backup has all of them.
+    ///
+    /// Use this before you replace a cluster by a restored one. It needs no quorum, and lasts
+    /// across restarts. Publishes, removals, erasures and fetches then get 503, except that a fetch
+    /// with allow=stale gets bundles without one-time prekeys. Reads and backups go on.
+    ///
+    /// List all nodes that still run in --admin. A node that is down is fenced as soon as it
+    /// reaches one that is.
+    Fence {
+        /// Lift the fence, if the cluster is not replaced after all.
+        #[arg(long)]
+        lift: bool,
+    },
     #[command(flatten)]
     Operation(Operation),
 }
@@ -272,6 +288,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
         Command::Status if watch => operator.watch_status(before).await,
         Command::Status => operator.status(&before),
         Command::Check => operator.check().await,
+        Command::Fence { lift } => {
+            let timeout = Duration::from_secs(timeout_s.unwrap_or(TIMEOUT_S));
+            fence::run(&access, Fence { fenced: !lift }, timeout, json).await
+        }
         Command::Operation(change) => {
             let (done, after) = carry_out(&operator, change, &before).await?;
             if !json {

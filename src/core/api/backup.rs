@@ -12,10 +12,13 @@
 //! [`Plan::replicas`] of a node.
 //!
 //! A restore begins with a `POST` to [`RESTORE`](crate::path::RESTORE). The client then posts every
-//! chunk to [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), sends any [`Erasures`], and finishes
-//! with [`RESTORE_END`](crate::path::RESTORE_END). Each request may be sent again, to any node.
+//! chunk to [`RESTORE_RECORDS`](crate::path::RESTORE_RECORDS), sends any [`Erasures`] and
+//! [`Removals`], and finishes with [`RESTORE_END`](crate::path::RESTORE_END). Each request may be
+//! sent again, to any node.
 
-use oncekey_types::{BackupId, ByteString, Epoch, InstallationId, UserId};
+use oncekey_types::{
+    BackupId, ByteString, DeviceId, Epoch, InstallationId, NodeId, TimestampMs, UserId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{cluster::Member, version::ClusterVersion};
@@ -36,6 +39,32 @@ pub struct Plan {
     /// The members, as the answering node knows them. They are for information only, and a restore
     /// does not use them.
     pub members: Vec<Member>,
+    /// The time of the cluster, if a majority of its clocks agrees.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimestampMs>,
+    /// The backup from which the cluster was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<BackupId>,
+    /// Whether it was restored without the operator's signature.
+    #[serde(default)]
+    pub is_drill: bool,
+}
+
+/// `POST` [`CLUSTER_FENCE`](crate::path::CLUSTER_FENCE): stop acknowledging writes and handing out
+/// one-time prekeys, or do both again. It needs no quorum. The reply is a [`Fenced`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Fence {
+    pub fenced: bool,
+}
+
+/// Reply to a [`Fence`], which the responding node has stored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Fenced {
+    /// The members that are not known to have stored it. They do when they reach one that has.
+    pub unconfirmed: Vec<NodeId>,
 }
 
 /// A node's copy of the users whose hashes are at least `from` and below `to`. It may be stale.
@@ -106,8 +135,26 @@ pub struct Erasures {
 }
 
 impl Erasures {
-    /// The maximum number of erasures in one request.
+    /// The maximum number of erasures, or of removals, in one request.
     pub const MAX: usize = 64;
+}
+
+/// `POST` [`RESTORE_REMOVALS`](crate::path::RESTORE_REMOVALS): devices to remove after all records
+/// are loaded. The reply has no body.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Removals {
+    /// At most 64.
+    pub removals: Vec<DeviceAddress>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DeviceAddress {
+    pub user: UserId,
+    pub device: DeviceId,
 }
 
 /// The result of a step of a restore.

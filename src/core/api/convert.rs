@@ -240,6 +240,39 @@ pub fn user(
     }
 }
 
+/// Converts the refusal of an import into an error for the operator. The usual texts of some
+/// refusals give advice that only a device can follow, so those are reworded.
+pub fn import_refusal(refusal: Refusal) -> Problem {
+    let at = |code, pointer: &str, detail: &str| {
+        let extensions = Extensions { pointer: Some(pointer.to_owned()), ..Extensions::default() };
+        Problem::with(code, detail, extensions)
+    };
+
+    match refusal {
+        Refusal::AccountSigns => {
+            let detail = "the devices of this user sign their requests; such devices are imported \
+                          only together, each with its `authentication_key` and the same `device_list`";
+            at(Code::ImportConflict, "/user", detail)
+        }
+        Refusal::AccountUsesTokens => {
+            let detail = "the other devices of this user do not sign their requests";
+            at(Code::ImportConflict, "/authentication_key", detail)
+        }
+        Refusal::UnknownDevice { .. } => {
+            let detail = "the device has no signed prekey; leave the device out";
+            at(Code::InvalidBody, "/signed_prekey", detail)
+        }
+        Refusal::EpochMismatch { current, .. } => {
+            let detail = format!(
+                "the cluster is in epoch {current}; one that was restored from a backup may have handed out \
+                 these keys before, so set `epoch` only if they were never imported"
+            );
+            at(Code::EpochChanged, "/epoch", &detail)
+        }
+        other => other.into(),
+    }
+}
+
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();

@@ -29,7 +29,8 @@ pub struct PublishKeys {
     /// servers' clocks, and up to seven days behind.
     pub time: TimestampMs,
     /// The cluster's epoch when the keys were made, from the header `Oncekey-Epoch`. If it is set,
-    /// a cluster in any other epoch refuses the request.
+    /// a cluster in any other epoch refuses the request. A restored cluster takes it as a promise
+    /// that the keys were sent to no earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
     /// The device's identity key. Send it with every publish, so that the keys reach no other
@@ -147,7 +148,8 @@ pub struct Published {
     /// The number of one-time prekeys that were new.
     pub added: u32,
     /// The number of one-time prekeys that were left out, because they wait in a pool or may
-    /// have been handed out.
+    /// have been handed out. That includes all new keys of a pool's first upload after a restore or
+    /// an import.
     pub skipped: u32,
     /// Empty, unless the cluster still has the cluster version 1. That version leaves out the parts
     /// of a request that a later write has decided, instead of refusing it.

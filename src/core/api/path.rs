@@ -56,12 +56,14 @@ pub const CLUSTER_REPLICAS: &str = "/v1/cluster/replicas";
 pub const CLUSTER_SPLIT: &str = "/v1/cluster/split";
 pub const CLUSTER_CHECK: &str = "/v1/cluster/check";
 
+pub const CLUSTER_FENCE: &str = "/v1/cluster/fence";
 pub const BACKUP: &str = "/v1/cluster/backup";
 pub const BACKUP_USERS: &str = "/v1/cluster/backup/users/{to}";
 pub const BACKUP_REPLICA: &str = "/v1/cluster/backup/replica/{from}/{to}";
 pub const RESTORE: &str = "/v1/cluster/restore";
 pub const RESTORE_RECORDS: &str = "/v1/cluster/restore/{backup}/{epoch}/records";
 pub const RESTORE_ERASURES: &str = "/v1/cluster/restore/{backup}/{epoch}/erasures";
+pub const RESTORE_REMOVALS: &str = "/v1/cluster/restore/{backup}/{epoch}/removals";
 pub const RESTORE_END: &str = "/v1/cluster/restore/{backup}/{epoch}/end";
 
 pub const IMPORT: &str = "/v1/import";
@@ -158,6 +160,10 @@ pub fn restore_records(backup: BackupId, epoch: Epoch) -> String {
 
 pub fn restore_erasures(backup: BackupId, epoch: Epoch) -> String {
     restore_path(RESTORE_ERASURES, backup, epoch)
+}
+
+pub fn restore_removals(backup: BackupId, epoch: Epoch) -> String {
+    restore_path(RESTORE_REMOVALS, backup, epoch)
 }
 
 pub fn restore_end(backup: BackupId, epoch: Epoch) -> String {

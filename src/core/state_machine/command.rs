@@ -337,6 +337,17 @@ impl PublishKeys {
         is_reachable && can_authenticate && self.mode != PublishMode::Update
     }
 
+    /// Whether it imports a device that has no prekeys. An export has no one-time prekeys, and
+    /// only libsignal's devices must have others.
+    pub(crate) fn imports_bare_device(&self) -> bool {
+        let has_prekeys = self.pools.iter().any(|pool| pool.prekeys().next().is_some());
+        let can_authenticate = self.signed.is_none() || self.authentication().is_some();
+        matches!(self.mode, PublishMode::Import { .. })
+            && self.identity_key.kind != IdentityKind::Curve25519
+            && can_authenticate
+            && !has_prekeys
+    }
+
     /// Whether it may bring back an installation that has ended. A signed publish says so with its
     /// authentication key, which a refill does not have.
     pub(crate) fn may_return(&self) -> bool {
@@ -529,6 +540,19 @@ pub enum RestoreStep {
         /// The lowest installation id that the next owner of the name may get.
         next_installation: InstallationId,
     },
+    /// Removes a device that the backup has. This step must come after all `Put` steps, and needs
+    /// [`ClusterVersion::SECOND`].
+    Remove { user: UserId, device: DeviceId },
+}
+
+impl RestoreStep {
+    /// The user whom the step names.
+    pub fn user(&self) -> Option<&UserId> {
+        match self {
+            Self::Erase { user, .. } | Self::Remove { user, .. } => Some(user),
+            Self::Begin(_) | Self::Put(_) | Self::End => None,
+        }
+    }
 }
 
 /// A record from a backup or from another shard.

@@ -11,8 +11,8 @@
 //! entry. It returns one [`Outcome`](outcome::Outcome) for each command, and the
 //! [`Changes`](state::Changes) that the caller must commit atomically. A node calls [`apply_next`],
 //! which does the same but keeps an index in memory between entries. [`query::answer`] serves
-//! reads. [`snapshot`] encodes a whole state, or the part of it that belongs in a backup, and
-//! [`codec`] encodes entries. [`split`] explains how users move to another shard, and a
+//! reads. [`snapshot`] encodes a whole state, or the part of it that belongs in a backup,
+//! [`backup`] reads the latter, and [`codec`] encodes entries. [`split`] explains how users move to another shard, and a
 //! [`Checksum`] shows whether replicas are intact and equal.
 //!
 //! The state is a map from bytes to bytes, behind [`StateRead`](state::StateRead). `record/mod.rs`
@@ -76,6 +76,8 @@
 //!   another key.
 
 mod apply;
+pub mod backup;
+mod backup_size;
 mod checksum;
 pub mod codec;
 pub mod command;
@@ -96,14 +98,18 @@ pub mod state;
 pub mod sweep;
 mod version;
 
-pub use apply::{Applied, BundleMode, IdempotencyIndex, SignedPreKeyAge, apply, apply_next};
+pub use apply::{
+    Applied, BundleMode, IdempotencyIndex, SignedPreKeyAge, apply, apply_next,
+    import::{Footprint, Rehearsal},
+};
+pub use backup_size::file_start;
 pub use checksum::{Checksum, VerifiedScan};
 pub use fault::ApplyFault;
 pub use origin::{EpochSignature, ShardOrigin};
 pub use ownership::Ownership;
 pub use record::{
     CorruptRecord, Kind,
-    backup::{BACKUP_KINDS, BackupTotals, owner_in},
+    backup::{BACKUP_KINDS, BackupTotals},
     count::NetCount,
     scan::hash_in,
 };

@@ -67,6 +67,14 @@ impl ShardOrigin {
         }
     }
 
+    /// The backup from which the cluster was restored.
+    pub fn backup(self) -> Option<BackupId> {
+        match self {
+            Self::New => None,
+            Self::BeingRestored { backup, .. } | Self::Restored { backup, .. } => Some(backup),
+        }
+    }
+
     pub fn is_being_restored(self) -> bool {
         matches!(self, Self::BeingRestored { .. })
     }

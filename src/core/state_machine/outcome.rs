@@ -60,8 +60,8 @@ pub enum Outcome {
 pub struct Published {
     /// The number of one-time prekeys that were new.
     pub added: u32,
-    /// The number of one-time prekeys that were skipped because they wait in a pool, or may
-    /// have been handed out.
+    /// The number of one-time prekeys that were skipped because they wait in a pool, or may have
+    /// been handed out, here or before a restore or an import.
     pub skipped: u32,
     /// The parts that were not applied, because a later write has decided them. Only the first
     /// cluster version leaves parts out.

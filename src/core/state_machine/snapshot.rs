@@ -7,6 +7,9 @@
 //! trailer = 0x03 ‖ u64 number of records ‖ SHA-256 over all chunks before
 //! ```
 //!
+//! A backup of version 2 is *packed*: the used keys of an account share a record (see
+//! `record::used_keys::Run`), and a chunk may have no records. The trailer counts each used key.
+//!
 //! Numbers are big-endian. [`Reader`] detects lost, duplicated, reordered and changed chunks, and
 //! checks every record. The caller must not use the records before [`Reader::finish`] succeeds.
 //!
@@ -26,12 +29,17 @@ use crate::{
         CorruptRecord, Kind,
         backup::{self, BACKUP_KINDS},
         scan::{self, Scan},
+        used_keys::Run,
     },
     state::{Record, StateScan},
 };
 
 /// Version of the stream. The records have versions of their own.
 pub const VERSION: u8 = 1;
+const PACKED_VERSION: u8 = 2;
+/// A chunk of a packed backup ends once so many records were read for it. Its reader would give up
+/// if it heard nothing while the writer only verifies other users.
+const READ_PER_CHUNK_MAX: usize = 1 << 17;
 
 /// Maximum length of a chunk in bytes: an almost full one plus one more record.
 pub const CHUNK_MAX_BYTES: usize = SNAPSHOT_CHUNK_BYTES + RECORD_MAX_BYTES + 1024;
@@ -46,12 +54,12 @@ pub enum Content {
 }
 
 impl Content {
-    fn header(self) -> Vec<u8> {
+    fn header(self, version: u8) -> Vec<u8> {
         let magic: &[u8] = match self {
             Self::Snapshot => b"oncekey snapshot",
             Self::Backup => b"oncekey backup",
         };
-        [&[HEADER], magic, &[VERSION]].concat()
+        [&[HEADER], magic, &[version]].concat()
     }
 
     fn kinds(self) -> &'static [Kind] {
@@ -77,12 +85,19 @@ const TRAILER: u8 = 0x03;
 pub struct Writer {
     content: Content,
     step: WriterStep,
-    scan: VerifiedScan,
-    /// The users whose records are written. The scan also reads those of other users, because the
-    /// checksum covers them too.
+    version: u8,
+    source: Source,
+    /// The users whose records are written. A verified scan also reads those of other users,
+    /// because the checksum covers them too.
     users: HashRange,
     records: u64,
     chunks: Sha256,
+}
+
+#[derive(Debug)]
+enum Source {
+    Verified(VerifiedScan),
+    Unverified(Scan),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,17 +115,30 @@ impl Writer {
     /// Returns an [`ApplyFault`] if the meta record cannot be read or is corrupt.
     pub fn snapshot(state: &impl StateScan, checksum: Checksum) -> Result<Self, ApplyFault> {
         let users = kept(state)?;
-        Ok(Self::new(Content::Snapshot, users, VerifiedScan::of_snapshot(checksum, users.start)))
+        let source = Source::Verified(VerifiedScan::of_snapshot(checksum, users.start));
+        Ok(Self::new(Content::Snapshot, VERSION, users, source))
     }
 
-    /// A writer of the backup of the users in `hashes`. The state must own them or have released
-    /// them.
+    /// A writer of the backup of the users in `hashes`, as the first cluster version has it. The
+    /// state must own them or have released them.
     pub fn backup(hashes: HashRange, checksum: Checksum) -> Self {
-        Self::new(Content::Backup, hashes, VerifiedScan::of_backup(checksum, hashes.start))
+        let source = Source::Verified(VerifiedScan::of_backup(checksum, hashes.start));
+        Self::new(Content::Backup, VERSION, hashes, source)
     }
 
-    fn new(content: Content, users: HashRange, scan: VerifiedScan) -> Self {
-        Self { content, step: WriterStep::Header, scan, users, records: 0, chunks: Sha256::new() }
+    /// The same for later cluster versions. With a `checksum` it reads all users of the state, and
+    /// without one only those in `hashes`.
+    pub fn packed_backup(hashes: HashRange, checksum: Option<Checksum>) -> Self {
+        let source = match checksum {
+            Some(checksum) => Source::Verified(VerifiedScan::of_backup(checksum, hashes.start)),
+            None => Source::Unverified(Content::Backup.scan(hashes)),
+        };
+        Self::new(Content::Backup, PACKED_VERSION, hashes, source)
+    }
+
+    fn new(content: Content, version: u8, users: HashRange, source: Source) -> Self {
+        let step = WriterStep::Header;
+        Self { content, step, version, source, users, records: 0, chunks: Sha256::new() }
     }
 
     /// The next chunk; `None` after the last one.
@@ -125,7 +153,7 @@ impl Writer {
         let chunk = match self.step {
             WriterStep::Header => {
                 self.step = WriterStep::Records;
-                self.content.header()
+                self.content.header(self.version)
             }
             WriterStep::Records => match self.records_chunk(state)? {
                 Some(chunk) => chunk,
@@ -143,24 +171,101 @@ impl Writer {
 
     /// Encodes the next records into a chunk. Returns `None` if no records are left.
     fn records_chunk(&mut self, state: &impl StateScan) -> Result<Option<Vec<u8>>, ApplyFault> {
-        let mut chunk = vec![RECORDS];
-        while chunk.len() < SNAPSHOT_CHUNK_BYTES
-            && let Some((key, value)) = self.scan.next(state)?
+        let is_packed = self.version == PACKED_VERSION;
+        let mut chunk = Chunk::new();
+        let mut read = 0;
+        while !chunk.is_full()
+            && let Some((key, value)) = self.source.next(state)?
         {
-            if scan::hash_in(&key).is_some_and(|user| !self.users.contains(user)) {
-                continue;
+            if scan::hash_in(&key).is_none_or(|user| self.users.contains(user)) {
+                let value = match self.content {
+                    Content::Snapshot => value,
+                    Content::Backup => backup::reduced(&key, value)?,
+                };
+                if is_packed {
+                    chunk.pack(&key, &value)
+                } else {
+                    chunk.push(&key, &value)
+                }
+                self.records += 1;
             }
 
-            let value = match self.content {
-                Content::Snapshot => value,
-                Content::Backup => backup::reduced(&key, value)?,
-            };
-            append(&mut chunk, &key, &value);
-            self.records += 1;
+            read += 1;
+            if is_packed && read == READ_PER_CHUNK_MAX {
+                return Ok(Some(chunk.finish()));
+            }
         }
 
-        Ok((chunk.len() > 1).then_some(chunk))
+        Ok(Some(chunk.finish()).filter(|chunk| chunk.len() > 1))
     }
+}
+
+impl Source {
+    fn next(&mut self, state: &impl StateScan) -> Result<Option<Record>, ApplyFault> {
+        match self {
+            Self::Verified(scan) => scan.next(state),
+            Self::Unverified(scan) => Ok(scan.next(state)?),
+        }
+    }
+}
+
+/// A chunk of records that is being encoded.
+struct Chunk {
+    bytes: Vec<u8>,
+    /// The used keys that follow the `bytes`.
+    run: Option<Run>,
+}
+
+impl Chunk {
+    fn new() -> Self {
+        Self { bytes: vec![RECORDS], run: None }
+    }
+
+    fn is_full(&self) -> bool {
+        let run = self.run.as_ref().map_or(0, |run| run.value.len());
+        self.bytes.len() + run >= SNAPSHOT_CHUNK_BYTES
+    }
+
+    fn push(&mut self, key: &[u8], value: &[u8]) {
+        append(&mut self.bytes, key, value);
+    }
+
+    /// Like [`push`](Self::push), but a used key joins those of its account.
+    fn pack(&mut self, key: &[u8], value: &[u8]) {
+        if self.run.as_mut().is_some_and(|run| run.push(key, value)) {
+            return;
+        }
+
+        self.end_run();
+        self.run = Run::begin(key, value);
+        if self.run.is_none() {
+            self.push(key, value);
+        }
+    }
+
+    fn end_run(&mut self) {
+        if let Some(run) = self.run.take() {
+            self.push(&run.key, &run.value);
+        }
+    }
+
+    fn finish(mut self) -> Vec<u8> {
+        self.end_run();
+        self.bytes
+    }
+}
+
+/// Encodes `records` as chunks for [`records_of`], without a header or a trailer.
+pub fn chunks_of(mut records: impl Iterator<Item = Record>) -> impl Iterator<Item = Vec<u8>> {
+    std::iter::from_fn(move || {
+        let mut chunk = Chunk::new();
+        while !chunk.is_full()
+            && let Some((key, value)) = records.next()
+        {
+            chunk.push(&key, &value);
+        }
+        Some(chunk.finish()).filter(|chunk| chunk.len() > 1)
+    })
 }
 
 /// The hashes of the users whose records are part of `state`. That includes those of an unfinished
@@ -175,8 +280,8 @@ fn kept(state: &impl StateScan) -> Result<HashRange, ApplyFault> {
 pub enum ReadError {
     #[error("a chunk of the snapshot has {bytes} bytes, over the limit of {CHUNK_MAX_BYTES}")]
     ChunkTooLong { bytes: usize },
-    /// The first chunk is not a header of this version.
-    #[error("the snapshot has no header of version {VERSION}")]
+    /// The first chunk is not a header that this program knows.
+    #[error("the snapshot has no header of a known version")]
     Header,
     #[error("a chunk of the snapshot is malformed or out of place")]
     Chunk,
@@ -198,6 +303,7 @@ pub enum ReadError {
 pub struct Reader {
     content: Content,
     step: ReaderStep,
+    is_packed: bool,
     last_key: Vec<u8>,
     records: u64,
     chunks: Sha256,
@@ -217,6 +323,7 @@ impl Reader {
         Self {
             content,
             step: ReaderStep::Header,
+            is_packed: false,
             last_key: Vec::new(),
             records: 0,
             chunks: Sha256::new(),
@@ -260,13 +367,15 @@ impl Reader {
 
         let records = match (self.step, chunk.split_first()) {
             (ReaderStep::Header, _) => {
-                if chunk != self.content.header() {
+                self.is_packed = chunk == Content::Backup.header(PACKED_VERSION);
+                let version = if self.is_packed { PACKED_VERSION } else { VERSION };
+                if chunk != self.content.header(version) {
                     return Err(ReadError::Header);
                 }
                 self.step = ReaderStep::Records;
                 Vec::new()
             }
-            (ReaderStep::Records, Some((&RECORDS, body))) if !body.is_empty() => {
+            (ReaderStep::Records, Some((&RECORDS, body))) if self.is_packed || !body.is_empty() => {
                 self.read_records(body)?
             }
             (ReaderStep::Records, Some((&TRAILER, _))) => {
@@ -285,25 +394,36 @@ impl Reader {
         Ok(records)
     }
 
-    fn read_records(&mut self, mut body: &[u8]) -> Result<Vec<Record>, ReadError> {
-        let mut records = Vec::new();
-        while !body.is_empty() {
-            let (key, value) = split_record(&mut body).ok_or(ReadError::Chunk)?;
-            if key <= self.last_key.as_slice() {
+    fn read_records(&mut self, body: &[u8]) -> Result<Vec<Record>, ReadError> {
+        let records = decode_records(body, self.is_packed)?;
+
+        let mut last_key = &self.last_key;
+        for (key, value) in &records {
+            if key <= last_key {
                 return Err(ReadError::Order);
             }
-
             let kind = Kind::of(key).filter(|kind| self.content.kinds().contains(kind));
-            let kind = kind.ok_or(ReadError::UnknownKind)?;
-            kind.check(key, value)?;
-
-            self.last_key = key.to_vec();
-            self.records += 1;
-            records.push((key.to_vec(), value.to_vec()));
+            kind.ok_or(ReadError::UnknownKind)?.check(key, value)?;
+            last_key = key;
         }
 
+        self.last_key = last_key.clone();
+        self.records += records.len() as u64;
         Ok(records)
     }
+}
+
+fn decode_records(mut body: &[u8], is_packed: bool) -> Result<Vec<Record>, ReadError> {
+    let mut records = Vec::new();
+    while !body.is_empty() {
+        let (key, value) = split_record(&mut body).ok_or(ReadError::Chunk)?;
+        if is_packed && Run::is_key(key) {
+            Run::unpack(key, value, &mut records).ok_or(ReadError::Chunk)?;
+        } else {
+            records.push((key.to_vec(), value.to_vec()));
+        }
+    }
+    Ok(records)
 }
 
 /// Splits a single chunk into its records, without checking them. A header or a trailer has none.
@@ -313,14 +433,7 @@ impl Reader {
 /// Returns [`ReadError::Chunk`] if the chunk is malformed.
 pub fn records_of(chunk: &[u8]) -> Result<Vec<Record>, ReadError> {
     match chunk.split_first() {
-        Some((&RECORDS, mut body)) => {
-            let mut records = Vec::new();
-            while !body.is_empty() {
-                let (key, value) = split_record(&mut body).ok_or(ReadError::Chunk)?;
-                records.push((key.to_vec(), value.to_vec()));
-            }
-            Ok(records)
-        }
+        Some((&RECORDS, body)) => decode_records(body, true),
         Some((&(HEADER | TRAILER), _)) => Ok(Vec::new()),
         Some(_) | None => Err(ReadError::Chunk),
     }
@@ -459,7 +572,7 @@ mod tests {
         let key = AccountRecordKey(&oncekey_types::UserId::new("bob").unwrap()).to_bytes();
         let refused = |key: &[u8], value: &[u8]| {
             let mut reader = Reader::of(Content::Snapshot);
-            reader.push(&Content::Snapshot.header()).unwrap();
+            reader.push(&Content::Snapshot.header(VERSION)).unwrap();
             let mut chunk = vec![RECORDS];
             append(&mut chunk, key, value);
             let error = reader.push(&chunk).unwrap_err();
@@ -482,7 +595,7 @@ mod tests {
             }
             chunk
         };
-        let header = Content::Snapshot.header();
+        let header = Content::Snapshot.header(VERSION);
         for chunks in [vec![chunk(&[1, 0])], vec![chunk(&[0, 0])], vec![chunk(&[1]), chunk(&[0])]] {
             let mut reader = Reader::of(Content::Snapshot);
             reader.push(&header).unwrap();
@@ -510,7 +623,7 @@ mod tests {
         assert!(matches!(read(&backup), Err(ReadError::Header)));
 
         let mut reader = Reader::of(Content::Backup);
-        reader.push(&Content::Backup.header()).unwrap();
+        reader.push(&Content::Backup.header(VERSION)).unwrap();
         let refused = reader.push(&chunks(&pool)[1]);
         assert!(matches!(refused, Err(ReadError::UnknownKind)), "{refused:?}");
     }

@@ -30,7 +30,8 @@ impl ClusterVersion {
     pub const FIRST: Self = Self(1);
 
     /// The version of release 0.2. A publish is applied whole or refused, an installation that has
-    /// ended stays away, and an erasure can have a time.
+    /// ended stays away, and an erasure can have a time. The first upload after a restore or an
+    /// import adds no keys, a restore can remove devices, and backups are packed.
     pub const SECOND: Self = Self(2);
 
     /// The highest version that this binary supports.

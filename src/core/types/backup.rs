@@ -2,9 +2,23 @@
 
 use core::{fmt, str::FromStr};
 
-/// Random id of a backup, displayed as 32 hexadecimal digits.
+/// The id of a backup, displayed as 32 hexadecimal digits. Its first half is its
+/// [lineage](Self::lineage), and the second is random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BackupId(pub [u8; 16]);
+
+impl BackupId {
+    pub fn new(lineage: u64, random: u64) -> Self {
+        Self((u128::from(lineage) << 64 | u128::from(random)).to_be_bytes())
+    }
+
+    /// A number that the backups of a cluster share with those of all clusters that descend from it
+    /// by restores. In a backup of release 0.1, it is random.
+    pub fn lineage(self) -> u64 {
+        let [first @ .., _, _, _, _, _, _, _, _] = self.0;
+        u64::from_be_bytes(first)
+    }
+}
 
 /// The string is not a backup id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

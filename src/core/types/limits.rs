@@ -125,6 +125,8 @@ pub const EPOCH_MAX: u64 = 3_000_000_000_000;
 /// Installation ids that a restore skips per account: more than the account can have used since the
 /// backup.
 pub const RESTORE_INSTALLATIONS_SKIPPED: u32 = 1 << 16;
+/// For how long after a restore a device that registers may be one that the backup lacks.
+pub const RESTORE_UNKNOWN_DEVICES_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Entries of the transparency log that one step adds.
 pub const TLOG_BATCH_MAX: usize = 256;
 /// Total length of the records in one command of a restore in bytes.

@@ -171,6 +171,7 @@ mod upkeep;
 
 pub use cluster::{
     exclusion::Exclusion,
+    fence::FenceState,
     member::{Location, Member, Protocols},
     not_a_member::NotAMember,
     state::{ClusterRefusal, MemberState, MembershipChange},

@@ -75,6 +75,9 @@ const WRITE_AGE_MAX_MS = 6 * DAY_MS;
 
 /** Updates a device's keys and its `state`. Use it only while holding the device's lock. */
 export class Publisher {
+  /** The epoch of the last count, unless it is the first. Each upload has new keys, and says so with it. */
+  #epoch?: number;
+
   constructor(
     readonly state: State,
     readonly context: Context,
@@ -194,10 +197,13 @@ export class Publisher {
     };
 
     const counts = await client.count(settings.user, settings.device, this.callOptions).catch(async (error) => {
+      if (error instanceof RefusedError) this.#epoch = error.epoch || undefined;
       if (isRefusal(error, "request_signature_invalid") && (await this.#hasOtherKey()))
         throw gone("replaced", error.epoch);
       throw isRefusal(error, "unknown_user", "unknown_device") ? gone("removed", error.epoch) : error;
     });
+
+    this.#epoch = counts.epoch || undefined;
 
     // The device id exists, but another installation may have taken it.
     const { identity_key, registration_id = counts.registration_id } = library.identity;
@@ -326,7 +332,7 @@ export class Publisher {
     const pools = library.kinds.map((kind): wire.PoolKeys => ({ kind, replace, rationed: true, one_time_prekeys: [] }));
     // The registration id and the signatures of the keys name the installation. With the identity
     // key, a cluster of version 1 would register a removed device again.
-    const body = { registration_id: library.identity.registration_id, ...registration, pools };
+    const body = { epoch: this.#epoch, registration_id: library.identity.registration_id, ...registration, pools };
 
     // Make the keys. When the request is full, cutting `keys` short also ends the loop.
     for (const [index, key] of keys.entries()) {

@@ -41,6 +41,8 @@ export interface Pool {
 }
 
 export interface Keys {
+  /** The epoch in which the keys were made. It spares them from being skipped after a restore. */
+  epoch?: number;
   identity_key?: IdentityKey;
   replace_identity_key?: boolean;
   registration_id?: number;

@@ -66,6 +66,11 @@ async fn an_import_is_rehearsed_and_resumed_and_reports_the_keys_that_it_leaves_
     let counts: KeyCounts = Http::with_timeout(LIMIT).request(Method::GET, &url).await?.parse()?;
     ensure!(counts.pools[0].count == 1000);
     ensure!(json!(counts.registration_id) == lines[2]["registration_id"]);
+    let back_up = "oncekey backup key --out operator.jwk > operator.pub
+        oncekey backup --admin $ADMIN --key operator.jwk --to backups";
+    shell.run(back_up).await?;
+    shell.run(&page.script("oncekey export")?).await?;
+    ensure!(fs::read_to_string(shell.file("export.jsonl"))?.lines().count() == lines.len());
     page.finish()?;
     cluster.finish().await
 }

@@ -155,7 +155,9 @@ async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
 
     old.kill(NodeId(1))?;
     old.kill(NodeId(2))?;
+    shell.expect(&page.script("cluster fence")?, "are fenced").await?;
     shell.run(&page.script("--without-quorum")?).await?;
+    shell.run("oncekey export --from backups > devices.jsonl").await?;
     old.finish().await?;
 
     let mut new = awaiting_restore(oncekey_harness::builder().exposed()).await?;

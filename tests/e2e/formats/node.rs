@@ -125,6 +125,15 @@ fn as_published(prekey::PreKey { id, key, signature }: prekey::PreKey) -> PreKey
 pub(super) async fn check_backup(dir: &Path) -> Result<()> {
     let mut cluster = awaiting_restore(one_node()).await?;
     let ([key, place], admin) = (backup_paths(dir), admins(&cluster));
+    let exported = succeeds(&["export", "--key", &key, "--from", &place]).await?;
+    let exported: Vec<Device> =
+        exported.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    for device in devices(dir)? {
+        let is_same =
+            |line: &Device| line.user == device.user && line.identity_key == device.identity_key;
+        ensure!(exported.iter().any(is_same), "the export lacks {}", device.user);
+    }
+
     succeeds(&["restore", "--yes", "--admin", &admin, "--key", &key, "--from", &place]).await?;
     cluster.wait_ready().await?;
     for device in devices(dir)? {

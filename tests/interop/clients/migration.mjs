@@ -9,7 +9,7 @@ import { randomInt } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import { cpSync, readFileSync } from "node:fs";
 import http from "node:http";
-import { dirname } from "node:path";
+import { dirname, resolve as absolute } from "node:path";
 import { createInterface } from "node:readline";
 import { buffer, text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -534,24 +534,37 @@ await step("Oncekey has no quorum", async () => {
   await unlink(carol, tablet);
 });
 
-await step("Oncekey is restored from a backup", async () => {
+await step("Oncekey is restored from a backup, with the backend's devices", async () => {
   const tablet = await link(bob);
+  await signUp("judy");
   await ask("back up");
   await unlink(bob, tablet);
   await rotate(carol);
-  const ivan = await signUp("ivan");
-  for (const user of ["bob", "carol", "ivan"]) await write(user);
+  const newcomers = [await signUp("ivan"), await signUp("judy")];
+  const upload = { preKeys: bob.aci.newPreKeys() };
+  await bob.request("PUT", "/v2/keys", upload);
+  for (const user of ["bob", "carol", "ivan", "judy"]) await write(user);
 
-  await ask("restore");
-  assert(await oncekeyHas(tablet));
-  await unlink(bob, tablet);
+  await run("./backend devices > devices.jsonl");
+  const output = JSON.parse(await ask("restore with", absolute("example/devices.jsonl")));
+  assert(!(await oncekeyHas(tablet)));
   await writeWithoutPrekeys("bob");
-  await bob.sync();
+
+  // Bob's app repeats an upload whose reply was lost, and is woken to make a new one.
+  const woken = once(printed, "wake bob 1");
+  await bob.request("PUT", "/v2/keys", upload);
+  await woken;
+  await writeWithoutPrekeys("bob");
+
   assert.equal(await carol.checkKeys(), false);
   await carol.repair();
-  await assert.rejects(ivan.sync(), { status: 404 });
-  await ivan.register();
-  for (const user of ["bob", "carol", "ivan"]) await writeWithPrekeys(user);
+  for (const app of newcomers) {
+    assert(output.includes(`must register again: {"user":"${app.aci.user}","device":1}`), output);
+    await assert.rejects(app.sync(), { status: 404 });
+    await app.register();
+  }
+  for (const app of [bob, bob, carol, ...newcomers]) await app.sync();
+  for (const user of ["bob", "carol", "ivan", "judy"]) await writeWithPrekeys(user);
 });
 
 assert.deepEqual([...commandsNotRun], [], "the test must run every command of the guide");

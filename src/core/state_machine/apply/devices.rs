@@ -216,6 +216,28 @@ impl<S: StateRead> Machine<'_, S> {
             self.delete_list(user, &mut account);
         }
 
+        self.store_after_removal(user, account)?;
+        Ok(Outcome::DeviceRemoved)
+    }
+
+    /// Removes a device that a restore has loaded, if it is there.
+    pub(super) fn remove_restored_device(
+        &mut self,
+        user: &UserId,
+        device: DeviceId,
+    ) -> Result<(), ApplyFault> {
+        let Some((record, _)) = self.find_device(user, device)? else { return Ok(()) };
+        let mut account = self.account_or_new(user)?;
+        self.add_tombstone(user, device, record.times.next())?;
+        self.discard(user, &mut account, device, &record)?;
+        self.store_after_removal(user, account)
+    }
+
+    fn store_after_removal(
+        &mut self,
+        user: &UserId,
+        mut account: Account,
+    ) -> Result<(), ApplyFault> {
         if !account.is_known() {
             // The user now has neither a device nor a device list. The next device may belong to
             // somebody else, whose keys the old contacts must not be able to fetch with the old
@@ -225,7 +247,7 @@ impl<S: StateRead> Machine<'_, S> {
 
         self.count_devices(user, account.devices.len())?;
         self.records.write(&AccountRecordKey(user), &account);
-        Ok(Outcome::DeviceRemoved)
+        Ok(())
     }
 
     /// Deletes a device and its pools. The caller must write the account.

@@ -52,7 +52,8 @@
 //!   device. Unless it is evicted, nothing is deleted. So its next write brings the device back,
 //!   and a wrong clock does no lasting harm.
 //!
-//! The modules `rights`, `access_key`, `erase`, `restore` and `tlog` state their own rules.
+//! The modules `rights`, `access_key`, `erase`, `restore`, `first_upload` and `tlog` state their
+//! own rules.
 
 mod access_key;
 mod check;
@@ -60,8 +61,10 @@ mod devices;
 pub(crate) mod dry_run;
 mod erase;
 mod fetch;
+mod first_upload;
 mod idempotency;
 mod idempotency_index;
+pub(crate) mod import;
 pub(crate) mod inspect;
 mod limit;
 mod list;

@@ -27,6 +27,7 @@ use oncekey_types::{
 use super::{
     CommandError, Machine, check,
     devices::Accepted,
+    first_upload::is_first_upload,
     limit,
     list::AccountKeyChange,
     pool::count_expired,
@@ -66,6 +67,8 @@ struct Draft {
 /// What becomes of the keys that a publish brings for one pool.
 #[derive(Default)]
 struct Admitted {
+    /// Whether the new keys are only remembered (see `first_upload`).
+    is_first_upload: bool,
     /// The keys that enter the pool, with their positions in the upload.
     keys: Vec<(usize, PooledKey)>,
     /// Their ids, and that of a new last-resort prekey. They overwrite older keys with these ids.
@@ -128,10 +131,12 @@ impl<S: StateRead> Machine<'_, S> {
         }
 
         // Continue with the stored device, or start from one without prekeys.
-        let is_new = begins_installation(command, stored)?;
+        let is_bare_import = command.imports_bare_device() && !self.is_first_version();
+        let is_new = is_bare_import || begins_installation(command, stored)?;
         let (record, Accepted { entry, evicted }) = match previous.clone() {
-            Some((record, entry)) if !is_new => {
+            Some((mut record, entry)) if !is_new => {
                 self.check_first_registration_id(command, &record)?;
+                self.expect_first_uploads_of_stored(&mut record);
                 (record, Accepted { entry, evicted: None })
             }
             _ => self.new_installation(command, &account, stored)?,
@@ -164,7 +169,7 @@ impl<S: StateRead> Machine<'_, S> {
         for (pool, upload) in command.pools.iter().enumerate() {
             let has_keys = upload.prekeys().next().is_some();
             if has_keys || draft.entry.pool(upload.kind).is_some() {
-                changes.push(self.plan_pool(user, &account, &mut draft, pool, upload)?);
+                changes.push(self.plan_pool(command, &account, &mut draft, pool)?);
             } else if upload.replace {
                 draft.replace_absent_pool(pool, upload)?;
             }
@@ -229,28 +234,6 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(())
     }
 
-    /// Refuses to import a device that the cluster has or has had. The checks compare ids and not
-    /// keys, because a later export from the old system may have other keys for the same device.
-    fn check_import(
-        &mut self,
-        import: &PublishKeys,
-        account: &Account,
-    ) -> Result<(), CommandError> {
-        if account.has(import.device) {
-            return Err(Refusal::ImportOfExistingDevice.into());
-        }
-        if self.erased(&import.user)?.is_some() {
-            return Err(Refusal::ImportOfErasedUser.into());
-        }
-
-        let former = self.former_devices(&import.user)?;
-        let removed = self.tombstones(&import.user)?.of_device(import.device);
-        if former.may_have(import.device) || removed > TimestampMs(0) {
-            return Err(Refusal::ImportOfFormerDevice.into());
-        }
-        Ok(())
-    }
-
     /// Checks that the publish may begin a new installation, which replaces the `stored` one if
     /// there is one. Returns the new device, still without prekeys.
     fn new_installation(
@@ -298,7 +281,7 @@ impl<S: StateRead> Machine<'_, S> {
             signed_prekey: None,
             last_resort: Vec::new(),
         };
-        let record = Device {
+        let mut record = Device {
             info,
             first_installation: stored
                 .map_or(accepted.entry.installation, |stored| stored.first_installation),
@@ -308,26 +291,30 @@ impl<S: StateRead> Machine<'_, S> {
             signed_prekey_accepted: self.wall,
             import,
             times: WriteTimes { first, reinstalled, registered, ..WriteTimes::default() },
+            first_uploads: None,
         };
+        self.expect_first_uploads_of_new(&mut record);
         Ok((record, accepted))
     }
 
     /// Decides which keys enter and leave a pool, and checks the pool's limits. `pool` is the
-    /// position of the `upload` in its publish. Updates the draft, and returns the changes for
+    /// position of its upload in `command`. Updates the draft, and returns the changes for
     /// [`change_pool`](Self::change_pool) to write.
     fn plan_pool(
         &mut self,
-        user: &UserId,
+        command: &PublishKeys,
         account: &Account,
         draft: &mut Draft,
         pool: usize,
-        upload: &PoolUpload,
     ) -> Result<PoolChange, CommandError> {
+        let user = &command.user;
+        let upload = &command.pools[pool];
         let kind = upload.kind;
         let time = draft.time;
         check::kinds(&draft.entry, kind)?;
 
-        let mut admitted = Admitted::default();
+        let is_first_upload = is_first_upload(command, upload, &mut draft.record);
+        let mut admitted = Admitted { is_first_upload, ..Admitted::default() };
         if let Some(last_resort) = &upload.last_resort
             && draft.rotate_last_resort(pool, last_resort)?
             && draft.shares_ids_with_last_resort(kind)
@@ -550,6 +537,11 @@ impl Draft {
             }
 
             let is_new = self.used.admit_one_time(tag);
+            if is_new && admitted.is_first_upload {
+                self.reply.skipped += 1;
+                admitted.ids.insert(key.id);
+                continue;
+            }
             self.reply.added += u32::from(is_new);
             self.reply.skipped += u32::from(!is_new);
 

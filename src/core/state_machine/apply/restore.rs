@@ -9,6 +9,7 @@
 //!   were waiting at the time of the backup.
 //! - A write is refused if its time is before the restore, or if it names another epoch. So a late
 //!   retry of a publish to the old cluster cannot add keys (ADR 13).
+//! - A device's first upload to each pool adds no keys (see `first_upload`).
 //! - Installation ids continue far above those in the backup, and at least at the time of the
 //!   restore in seconds. So they repeat neither those of the old cluster nor those of another
 //!   restore of the same backup.
@@ -18,8 +19,8 @@
 //! that is resumed keeps its first epoch.
 //!
 //! Users who were erased after the backup are loaded and then erased again, so that their identity
-//! keys stay refused. A duplicate of their records may arrive later still, and is ignored, or is
-//! swept after the restore.
+//! keys stay refused. Devices that were removed are loaded and removed again. A duplicate of their
+//! records may arrive later still, and is ignored, or is swept after the restore.
 //!
 //! A restore does not block the steps of a split, in which the source shard *releases* users (stops
 //! serving them) and the target shard then *adopts* them. A split pauses once the nodes hear of a
@@ -28,7 +29,7 @@
 //! users during a restore, the split and the restore would wait for each other forever. A split
 //! moves restored records like any others.
 
-use oncekey_types::{Epoch, InstallationId, UserHash, UserId, limits};
+use oncekey_types::{Epoch, InstallationId, TimestampMs, UserHash, UserId, limits};
 
 use super::{CommandError, Machine, check};
 use crate::{
@@ -74,9 +75,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn restore(&mut self, command: &Restore) -> Result<Outcome, CommandError> {
         let Restore { backup, epoch, ref step } = *command;
         let owned = self.meta.ownership.owned;
-        if matches!(step, RestoreStep::Erase { user, .. } if !owned.contains(UserHash::of(user))) {
-            return Err(Refusal::NotOwner { owned }.into());
-        }
+        step.user().into_iter().try_for_each(|user| self.check_owner(user))?;
 
         match (self.meta.origin, step) {
             // Only an unused shard can begin a restore.
@@ -109,6 +108,9 @@ impl<S: StateRead> Machine<'_, S> {
                     RestoreStep::Erase { user, next_installation } => {
                         self.erase_again(user, *next_installation)?;
                     }
+                    RestoreStep::Remove { user, device } => {
+                        self.remove_restored_device(user, *device)?;
+                    }
                     RestoreStep::End => {
                         self.meta.origin = ShardOrigin::Restored { backup, epoch, signature };
                     }
@@ -118,12 +120,7 @@ impl<S: StateRead> Machine<'_, S> {
 
             // The restore is complete, so the step is a late duplicate and changes nothing.
             (ShardOrigin::Restored { backup: known, .. }, _) if known == backup => {
-                // A new user may have registered under this name by now, and must not be erased. So
-                // we refuse an erasure, unless it repeats one that this restore has already
-                // applied.
-                if let RestoreStep::Erase { user, .. } = step
-                    && !self.is_erased_again(user)?
-                {
+                if !self.is_taken(step)? {
                     return Err(Refusal::NotNew.into());
                 }
                 Ok(restored(self.meta.origin))
@@ -133,6 +130,19 @@ impl<S: StateRead> Machine<'_, S> {
             (ShardOrigin::BeingRestored { .. } | ShardOrigin::Restored { .. }, _) => {
                 Err(Refusal::NotNew.into())
             }
+        }
+    }
+
+    /// Whether the complete restore has taken this `step`. It is too late for another erasure or
+    /// removal, because the name or the device id may have a new owner.
+    fn is_taken(&mut self, step: &RestoreStep) -> Result<bool, ApplyFault> {
+        match step {
+            RestoreStep::Erase { user, .. } => self.is_erased_again(user),
+            RestoreStep::Remove { user, device } => {
+                let was_removed = self.tombstones(user)?.earliest(*device) > TimestampMs(0);
+                Ok(was_removed || self.find_device(user, *device)?.is_none())
+            }
+            RestoreStep::Begin(_) | RestoreStep::Put(_) | RestoreStep::End => Ok(true),
         }
     }
 
@@ -159,6 +169,12 @@ impl<S: StateRead> Machine<'_, S> {
         Ok(erased.is_some_and(|erased| erased.erasures.contains(erasure)))
     }
 
+    /// A removal writes the record of former devices. In a backup, that is the last one with the
+    /// user's name, so nothing more of the user needs to be loaded once it is there.
+    fn may_have_removed_device(&mut self, user: &UserId) -> Result<bool, ApplyFault> {
+        Ok(!self.is_first_version() && self.records.read(&FormerDevicesKey(user))?.is_some())
+    }
+
     /// Writes records of the backup, adjusted for the new epoch.
     fn put(&mut self, records: &[RawRecord]) -> Result<(), CommandError> {
         let bytes = records.iter().map(|record| record.key.len() + record.value.len());
@@ -178,9 +194,9 @@ impl<S: StateRead> Machine<'_, S> {
 
         // From here on the command is accepted.
         for (raw, record) in records.iter().zip(parsed) {
-            // A late duplicate must not bring back a user whom this restore has erased.
+            // A late duplicate must not bring back what this restore has erased or removed.
             if let Some(user) = record.user()
-                && self.is_erased_again(user)?
+                && (self.is_erased_again(user)? || self.may_have_removed_device(user)?)
             {
                 continue;
             }
@@ -208,7 +224,8 @@ impl<S: StateRead> Machine<'_, S> {
                     self.records.write(&AccountRecordKey(&user), &account);
                 }
 
-                BackupRecord::Device(user, device, record) => {
+                BackupRecord::Device(user, device, mut record) => {
+                    self.expect_first_uploads(&mut record);
                     self.records.write(&DeviceKey(&user, device), &record);
                 }
                 BackupRecord::Verbatim => self.write_foreign(&raw.key, &raw.value),
@@ -216,7 +233,7 @@ impl<S: StateRead> Machine<'_, S> {
                     self.records.write(&FormerDevicesKey(&user), &former);
                 }
 
-                // A duplicate must not undo the erasures of this restore.
+                // Keep the erasures of this restore, and those from a later backup.
                 BackupRecord::Erased(hash, _) if self.records.read(&ErasedKey(hash))?.is_some() => {
                 }
                 BackupRecord::Erased(hash, mut erased) => {

@@ -12,7 +12,7 @@ pub mod entry;
 pub(crate) mod value;
 
 use bincode::{enc::write::SizeWriter, error::EncodeError};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 /// A value exceeds a size limit of its format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -80,6 +80,18 @@ pub fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
 #[expect(clippy::expect_used, reason = "it does not depend on the value")]
 fn encoded<T>(result: Result<T, EncodeError>) {
     result.expect("bincode supports the type");
+}
+
+/// Decodes an optional field at the end of a record or message, which is `None` if the bytes end
+/// before it. A malformed field is `None` too, so a checksum or TLS must protect the bytes.
+///
+/// # Errors
+///
+/// Never fails.
+pub fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    Ok(Option::deserialize(from).unwrap_or(None))
 }
 
 /// The first byte of every encoding. It must stay, because backups keep records as they are, and

@@ -4,7 +4,7 @@
 //! One-time prekeys and idempotency records are left out. The old cluster may have handed out any
 //! of these keys after the backup was taken, so a restored cluster must not serve them.
 
-use oncekey_types::{DeviceId, InstallationId, TimestampMs, UserHash, UserId};
+use oncekey_types::{DeviceId, TimestampMs, UserHash, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -46,16 +46,6 @@ impl BackupRecord {
             | Self::FormerDevices(user, _) => Some(user),
             Self::Meta(_) | Self::Erased(..) | Self::Verbatim => None,
         }
-    }
-}
-
-/// If this record of a backup is an account, returns the user's name and one of the user's
-/// installation ids. A name can be taken again after an erasure, and the id shows which of its
-/// successive users is in the backup.
-pub fn owner_in(key: &[u8], value: &[u8]) -> Option<(UserId, InstallationId)> {
-    match parse(key, value)? {
-        BackupRecord::Account(user, account) => Some((user, account.oldest_installation())),
-        _ => None,
     }
 }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyReader, KeyWriter, Kind, first_fields};
 use crate::{
+    codec::appended,
     command::{DeviceInfo, PublishKeys},
     digest::{self, InstallationTag},
 };
@@ -29,6 +30,25 @@ pub(crate) struct Device {
     /// The digest of the import that has registered the device, if one has.
     pub(crate) import: Option<[u8; 32]>,
     pub(crate) times: WriteTimes,
+    /// Set if another cluster may have handed out keys of this installation that we do not know.
+    /// It needs the second cluster version.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) first_uploads: Option<FirstUploads>,
+}
+
+/// The time of the first upload to each pool that has had one (see `apply::first_upload`).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct FirstUploads(Vec<(PreKeyKind, TimestampMs)>);
+
+impl FirstUploads {
+    /// Returns the time of the first upload of this `kind`, which is `time` if there was none.
+    pub(crate) fn time_or(&mut self, kind: PreKeyKind, time: TimestampMs) -> TimestampMs {
+        if let Some((_, first)) = self.0.iter().find(|(other, _)| *other == kind) {
+            return *first;
+        }
+        self.0.push((kind, time));
+        time
+    }
 }
 
 /// The times of an installation's publishes, by their callers' clocks (see `apply::order`).

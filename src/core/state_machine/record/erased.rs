@@ -51,6 +51,11 @@ impl Erased {
         self.names.iter().any(|(key, hash)| digest::erased_name(key, user) == hash)
     }
 
+    /// Whether it has an erasure that `other` lacks, and is not merely an older state of that.
+    pub(crate) fn has_more_than(&self, other: &Self) -> bool {
+        self.erasures.0.last().is_some_and(|newest| !other.erasures.contains(*newest))
+    }
+
     /// Records an `erasure` of `user`. The erasure's tag is as random as its idempotency key, so we
     /// reuse it as the key for hashing the name.
     pub(crate) fn add(&mut self, user: &UserId, erasure: ErasedTag) {

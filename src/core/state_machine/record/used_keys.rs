@@ -8,7 +8,10 @@
 use oncekey_types::{InstallationId, UserId};
 
 use super::{CorruptRecord, Key, KeyReader, KeyWriter, Kind, Value, corrupt};
-use crate::digest::{self, PreKeyTag, UserTag};
+use crate::{
+    digest::{self, PreKeyTag, UserTag},
+    state::Record,
+};
 
 /// Identifies an account without its user's name. Each owner of a name has another one, so the used
 /// keys of an erased user can be deleted while the next owner adds new ones.
@@ -72,6 +75,66 @@ impl Key for UsedKeyKey {
 pub(super) fn read_key(key: &mut KeyReader<'_>) -> Option<()> {
     read_account(key)?;
     key.take(size_of::<PreKeyTag>()).map(drop)
+}
+
+/// Consecutive used keys of one account, packed into one record of a backup.
+///
+/// Its key is what theirs have in common. Its value has groups of up to eight keys: a byte whose bit
+/// `i` is set if key `i` is reusable, and then their tags.
+pub(crate) struct Run {
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
+}
+
+impl Run {
+    const KEY_BYTES: usize = 1 + size_of::<AccountTag>();
+    const TAG_BYTES: usize = size_of::<PreKeyTag>();
+    const GROUP_BYTES: usize = 1 + 8 * Self::TAG_BYTES;
+
+    /// Begins a run with a record, if that is a used key.
+    pub(crate) fn begin(key: &[u8], value: &[u8]) -> Option<Self> {
+        let account = key.get(..Self::KEY_BYTES).filter(|key| Self::is_key(key))?;
+        let mut run = Self { key: account.to_vec(), value: Vec::new() };
+        run.push(key, value).then_some(run)
+    }
+
+    /// Adds a record, and returns whether it was a used key of the same account.
+    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
+        let tag = key.strip_prefix(self.key.as_slice()).filter(|tag| tag.len() == Self::TAG_BYTES);
+        let (Some(tag), Ok(role)) = (tag, Role::from_bytes(value)) else { return false };
+
+        let in_group = self.value.len() % Self::GROUP_BYTES;
+        let group = self.value.len() - in_group;
+        if in_group == 0 {
+            self.value.push(0);
+        }
+        self.value[group] |= u8::from(role == Role::Reusable) << (in_group / Self::TAG_BYTES);
+        self.value.extend_from_slice(tag);
+        true
+    }
+
+    pub(crate) fn is_key(key: &[u8]) -> bool {
+        key.len() == Self::KEY_BYTES && key[0] == Kind::UsedKey as u8
+    }
+
+    /// Appends the used keys of a run to `records`. Returns `None` if its `value` is malformed.
+    pub(crate) fn unpack(key: &[u8], value: &[u8], records: &mut Vec<Record>) -> Option<()> {
+        for group in value.chunks(Self::GROUP_BYTES) {
+            let (roles, tags) = group.split_first()?;
+            let (tags, []) = tags.as_chunks::<{ Self::TAG_BYTES }>() else { return None };
+            if tags.is_empty() || u32::from(*roles) >> tags.len() != 0 {
+                return None;
+            }
+
+            for (position, tag) in tags.iter().enumerate() {
+                let role = if roles >> position & 1 == 1 { Role::Reusable } else { Role::OneTime };
+                let mut value = Vec::new();
+                role.append_to(&mut value);
+                records.push(([key, tag].concat(), value));
+            }
+        }
+        (!value.is_empty()).then_some(())
+    }
 }
 
 pub(crate) struct UnsweptKey(pub(crate) AccountTag);

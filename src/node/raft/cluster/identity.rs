@@ -27,7 +27,9 @@ use oncekey_types::NodeId;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{exclusion::Exclusion, initial_members::InitialMembers, member::Incarnation};
+use crate::cluster::{
+    exclusion::Exclusion, initial_members::InitialMembers, member::Incarnation, small_file,
+};
 
 const FILE: &str = "identity.json";
 
@@ -135,7 +137,8 @@ pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: String,
     pub(crate) incarnation: Incarnation,
-    disk: Arc<dyn Disk>,
+    /// The data folder.
+    pub(crate) disk: Arc<dyn Disk>,
     record: RwLock<IdentityFile>,
     /// The log progress that the other members have reported.
     peer_progress: Mutex<BTreeMap<NodeId, LogProgress>>,
@@ -184,7 +187,7 @@ impl Identity {
         place: NodeId,
     ) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
-        match read(&*disk) {
+        match small_file::read(&*disk, FILE) {
             Ok(bytes) => return Ok(Self::from_record(disk, parse(&path, &bytes, cluster, place)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("cannot read {}: {error}", path.display()).into()),
@@ -513,30 +516,9 @@ struct AnyVersion {
     version: u32,
 }
 
-fn read(disk: &dyn Disk) -> io::Result<Vec<u8>> {
-    let file = disk.open(FILE)?;
-    let size = usize::try_from(file.size()?).map_err(|_| io::ErrorKind::FileTooLarge)?;
-    let mut bytes = vec![0; size];
-    file.read_exact_at(&mut bytes, 0)?;
-    Ok(bytes)
-}
-
-/// Replaces the file in one step: a crash leaves the old one or the new one.
 fn write(disk: &dyn Disk, record: &IdentityFile) -> io::Result<()> {
-    // Remove the draft that a crash may have left behind.
-    let draft = format!("{FILE}.new");
-    match disk.remove(&draft) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
-
-    let file = disk.create(&draft)?;
     let record = IdentityFile { checksum: record.compute_checksum()?, ..record.clone() };
-    file.write_all_at(&serde_json::to_vec_pretty(&record)?, 0)?;
-    file.sync_data()?;
-
-    disk.rename(&draft, FILE)?;
-    disk.sync_dir()
+    small_file::replace(disk, FILE, &serde_json::to_vec_pretty(&record)?)
 }
 
 #[cfg(test)]

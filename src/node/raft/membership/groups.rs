@@ -13,6 +13,7 @@ use oncekey_types::{NodeId, ShardId, ShardMap, limits};
 use tokio::time::Instant;
 
 use crate::{
+    cluster::fence::Fence,
     cluster::{placement::Placement, state::MEMBERSHIP_GROUP},
     environment::{Blocking, DiskGauge, cluster_clock::ClusterClock, trace::SpanSink},
     failover::fitness,
@@ -34,6 +35,7 @@ pub(crate) struct Groups {
     pub(crate) membership: Arc<MembershipGroup>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) fence: Arc<Fence>,
     pub(crate) disk: DiskGauge,
     pub(crate) pool: Arc<PeerPool>,
     pub(crate) metrics: Arc<NodeMetrics>,

@@ -6,6 +6,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod discard;
+pub(crate) mod fencing;
 pub(crate) mod group;
 pub(crate) mod groups;
 pub(crate) mod health;

@@ -1,15 +1,18 @@
 //! What the server asks of a node for its clients: commands, reads and backups.
 
+use std::{collections::BTreeSet, io};
+
 use oncekey_state_machine::{
     command::{Command, Fetch},
     outcome::{Outcome, ShardMeta},
     query::{Query, QueryResult},
 };
-use oncekey_types::{HashRange, ShardId, UserHash, UserId};
+use oncekey_types::{HashRange, NodeId, ShardId, UserHash, UserId};
 use tokio::time::Instant;
 
 use crate::{
     environment::fault::Fault,
+    membership::fencing,
     node::running::Node,
     requests::{
         backup::{self, Backup, LocalReplica},
@@ -139,8 +142,8 @@ impl Node {
         remote_watch::changed(&self.inner.groups, query, known).await;
     }
 
-    /// Begins a backup of the users from the start of their shard's range up to and including the
-    /// hash `last`.
+    /// Begins a backup of the users up to and including the hash `last`, from the start of their
+    /// shard's range or as far down as about a gigabyte reaches.
     ///
     /// The shard owns these users at some moment during this call. A split may begin to move them
     /// away before the replica's view is opened. The view then has their records as of that moment,
@@ -154,6 +157,20 @@ impl Node {
         backup::begin(&self.inner.groups, last, deadline).await
     }
 
+    /// Stops the cluster from acknowledging the commands of clients, or lets it do that again. This
+    /// needs no quorum. Returns the members that have not confirmed it within a few seconds.
+    ///
+    /// # Errors
+    ///
+    /// If this node cannot write to its disk.
+    pub async fn set_fence(&self, is_up: bool) -> io::Result<BTreeSet<NodeId>> {
+        fencing::set(&self.inner.groups, is_up).await
+    }
+
+    pub fn is_fenced(&self) -> bool {
+        self.inner.groups.fence.state().is_up
+    }
+
     /// The replicas from which [`backup_replica`](Self::backup_replica) can read.
     pub fn local_replicas(&self) -> impl Iterator<Item = LocalReplica> {
         backup::local_replicas(&self.inner.groups)
@@ -161,7 +178,7 @@ impl Node {
 
     /// Begins a backup without a quorum, which may lack the newest commands. It reads this node's
     /// newest replica that has the last hash of `wanted`, and covers as much of `wanted` as that
-    /// replica has.
+    /// replica has and a file holds.
     ///
     /// # Errors
     ///

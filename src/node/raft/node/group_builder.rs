@@ -6,6 +6,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 use oncekey_storage::{failpoint, state::ShardStore, threshold::Threshold};
 use oncekey_types::ShardId;
 use openraft::{ConfigError, SnapshotPolicy, errors::RaftError};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     time::Instant,
@@ -13,6 +14,7 @@ use tokio::{
 
 use crate::{
     cluster::state::{ClusterState, MEMBERSHIP_GROUP},
+    cluster::{fence::Fence, identity::OpenError},
     environment::{
         cluster_clock::ClusterClock,
         fault::{Fault, FaultSink, chain},
@@ -75,6 +77,7 @@ pub(crate) async fn start(
     faults: &FaultSink,
     clock: &Arc<ClusterClock>,
 ) -> Result<(Groups, GroupBuilder), StartError> {
+    let fence = Fence::open(Arc::clone(&disk.identity.disk)).map_err(OpenError::Unusable)?;
     let (published, state) = watch::channel(Arc::default());
     let builder = GroupBuilder {
         config: config.clone(),
@@ -107,6 +110,7 @@ pub(crate) async fn start(
         membership,
         liveness: Arc::clone(&builder.liveness),
         clock: Arc::clone(clock),
+        fence: Arc::new(fence),
         disk: disk.gauge.clone(),
         pool: Arc::clone(pool),
         metrics: Arc::clone(&builder.metrics),
@@ -192,7 +196,8 @@ impl GroupBuilder {
         let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking);
         let clock = environment.clock.clone();
         let faults = self.faults.clone();
-        Ok(Shard { group, batcher, forwarder, clock, adopted, faults, disk_reads })
+        let backed_up = Mutex::default();
+        Ok(Shard { group, batcher, forwarder, clock, adopted, faults, disk_reads, backed_up })
     }
 
     /// Opens the state and the log of a group, and truncates log entries that conflict with the

@@ -185,6 +185,12 @@ impl Service for PeerService {
 impl Started {
     fn answer(self: Arc<Self>, from: NodeId, request: RawRequest) -> PendingReply {
         match request.kind {
+            Append::KIND | ForwardCommands::KIND | ForwardWrite::KIND
+                if !self.groups.fence.admits(from) =>
+            {
+                refuse("this node is fenced, and the sender is not")
+            }
+
             // The Raft protocol.
             Append::KIND => request.answer(|request| self.append(request)),
             Heartbeat::KIND => request.answer(move |Heartbeat(request)| async move {

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, iter};
 
 use oncekey_state_machine::{EpochSignature, NetCount, Ownership, ShardOrigin, outcome::ShardMeta};
-use oncekey_types::{Epoch, ShardId};
+use oncekey_types::{BackupId, Epoch, ShardId};
 use parking_lot::RwLock;
 
 /// The origins and the ranges of those shards whose state this node has.
@@ -30,6 +30,8 @@ pub struct EpochStatus {
     pub epoch: Option<Epoch>,
     /// The operator's signature of that epoch, if the cluster was restored with one.
     pub signature: Option<EpochSignature>,
+    /// The backup from which the cluster was restored.
+    pub backup: Option<BackupId>,
     /// Whether a shard is being restored from a backup and answers no requests.
     pub is_being_restored: bool,
 }
@@ -44,6 +46,7 @@ impl EpochStatus {
         if self.epoch < Some(newest.epoch()) {
             self.epoch = Some(newest.epoch());
             self.signature = newest.epoch_signature();
+            self.backup = newest.backup();
         }
         self.is_being_restored = origins.clone().any(ShardOrigin::is_being_restored);
     }

@@ -1,9 +1,10 @@
 //! Backups of the users in a range of hashes.
 //!
 //! A cluster is backed up in ranges, from the highest hash down. The caller passes a hash, and gets
-//! the users from the start of the owning shard's range up to that hash, all from one view of a
-//! replica. It then asks again for the hash just below that start. So it gets each hash once,
-//! however the shards split meanwhile, and a split never waits for a backup.
+//! the users up to that hash, all from one view of a replica. They start where the owning shard's
+//! range does, unless that would be more than about a gigabyte. The caller then asks again for the
+//! hash just below that start. So it gets each hash once, however the shards split meanwhile, and a
+//! split never waits for a backup.
 //!
 //! The direction matters, because a split moves users in small batches from the lowest hash up. A
 //! backup that also went upwards would catch up with a running split, and from then on each request
@@ -94,8 +95,8 @@ impl Backup {
     }
 }
 
-/// Begins a backup of the users from the start of their shard's range up to the hash `last`, on
-/// the nearest replica that has every earlier write.
+/// Begins a backup of the users up to the hash `last`, on the nearest replica that has every earlier
+/// write.
 pub(crate) async fn begin(
     groups: &Arc<Groups>,
     last: UserHash,
@@ -156,7 +157,8 @@ pub(crate) async fn begin_without_quorum(
     let newest = local_replicas(groups).filter(has_end).max_by_key(|replica| replica.recency());
     let shard = newest.and_then(|newest| groups.shards.get(newest.shard));
     let shard = Arc::clone(shard.ok_or(BackupError::NoReplica)?);
-    let replica = ReplicaBackup::open(shard, &groups.blocking, wanted).await?;
+    let replica =
+        ReplicaBackup::open(shard, &groups.blocking, wanted, groups.active_version()).await?;
     Ok(backup_of(groups, replica))
 }
 

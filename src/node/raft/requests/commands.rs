@@ -71,6 +71,9 @@ pub(crate) async fn submit_to_owner(
     command: Box<Command>,
     deadline: Instant,
 ) -> Result<Committed, SubmitError> {
+    if groups.fence.state().is_up {
+        return Err(SubmitError::Fenced);
+    }
     let mut shard = routing::likely_owner(groups, hash);
 
     // Whether any attempt so far has gone unanswered. We remember this across shards, because
@@ -101,6 +104,11 @@ pub(crate) async fn submit_to_owner(
         let is_write = !matches!(*command, Command::Fetch(_));
         let is_refused = matches!(outcome, Outcome::Refused(_));
         if is_write && is_refused && may_be_applied {
+            return Err(SubmitError::NoQuorum(shard.id()));
+        }
+
+        // The last backup may have begun before the command was applied.
+        if groups.fence.state().is_up {
             return Err(SubmitError::NoQuorum(shard.id()));
         }
 

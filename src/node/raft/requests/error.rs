@@ -23,6 +23,9 @@ pub enum SubmitError {
     /// The command exceeds the size limit of a log entry. It was not proposed.
     #[error("the request does not fit into a log entry; send its content in smaller parts")]
     TooLarge,
+    /// An operator has fenced the cluster. The command was not proposed.
+    #[error("an operator has stopped the writes of this cluster, which is being replaced")]
+    Fenced,
     /// A local fault, which stops the node.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -35,9 +38,11 @@ impl SubmitError {
     /// Whether the same command may succeed later, or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::NoQuorum(_) | Self::Overloaded(_) | Self::DiskFull(_) | Self::ShuttingDown => {
-                true
-            }
+            Self::NoQuorum(_)
+            | Self::Overloaded(_)
+            | Self::DiskFull(_)
+            | Self::Fenced
+            | Self::ShuttingDown => true,
             Self::TooLarge | Self::Fault(_) => false,
         }
     }

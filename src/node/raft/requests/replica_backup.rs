@@ -1,11 +1,15 @@
 //! Reads a backup from a replica of this node, for the node itself or for another one that has no
 //! such replica.
+//!
+//! A checksum covers a whole shard, so verifying it for each file would take quadratic time. The
+//! first file that a backup takes from a replica ends only once all of that replica is verified.
+//! The files that continue it are protected by the checksums of the disk's blocks.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use oncekey_state_machine::{query, snapshot::Writer};
-use oncekey_storage::state::ShardView;
+use oncekey_state_machine::{ClusterVersion, file_start, query, snapshot::Writer};
+use oncekey_storage::{state::ShardView, threshold::Threshold};
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, limits::BACKUP_PAUSE_MAX};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,6 +33,9 @@ use crate::{
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of backups that a node holds open for others.
 const OPEN_MAX: usize = 64;
+/// About the largest file of a backup. A stream that breaks off is repeated from the start of its
+/// file, and some buckets take only a thousand parts for one.
+static FILE_BYTES: Threshold = Threshold::new("backup file bytes", 1 << 30).lowered_to(1 << 16);
 
 /// Opens a backup for [`PullBackup`], from a state that has the entry at `index`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -55,7 +62,7 @@ pub(crate) struct PullBackup {
 /// A backup in progress, which reads the users in a range of hashes from one view of a replica.
 pub(crate) struct ReplicaBackup {
     /// The lowest hash in the backup. It is higher than requested if the replica does not have the
-    /// users below it.
+    /// users below it, or the file would be too large.
     pub(crate) start: u64,
     shard: Arc<Shard>,
     view: ShardView,
@@ -76,7 +83,8 @@ impl ReplicaBackup {
         let caught_up = timeout(CATCH_UP_TIMEOUT, hosted.group.applied_up_to(index)).await;
         caught_up.map_err(|_| BackupError::Behind)?;
 
-        let backup = Self::open(Arc::clone(hosted), blocking, wanted).await?;
+        let backup =
+            Self::open(Arc::clone(hosted), blocking, wanted, groups.active_version()).await?;
         // Check the index of the view itself. A damaged replica skips entries, which Raft still
         // counts as applied.
         if hosted.group.integrity.is_damaged() || backup.checksum.index < index.0 {
@@ -97,7 +105,13 @@ impl ReplicaBackup {
         shard: Arc<Shard>,
         blocking: &Blocking,
         wanted: HashRange,
+        version: ClusterVersion,
     ) -> Result<Self, BackupError> {
+        let is_next = |(reached, at): (u64, Instant)| {
+            reached == wanted.end && at.elapsed() < BACKUP_PAUSE_MAX
+        };
+        let is_verified = shard.backed_up.lock().is_some_and(is_next);
+
         let open = move || {
             let view = observe(&shard, shard.group.store.view())?;
             let header = observe(&shard, view_header(&view))?;
@@ -112,9 +126,16 @@ impl ReplicaBackup {
                 return Err(BackupError::Moved);
             }
 
-            let start = wanted.start.clamp(kept.start, wanted.end);
-            let writer = Writer::backup(HashRange { start, ..wanted }, checksum.checksum);
-            Ok(Self { start, shard, view, checksum, writer })
+            let mut hashes =
+                HashRange { start: wanted.start.clamp(kept.start, wanted.end), ..wanted };
+            let writer = if version == ClusterVersion::FIRST {
+                Writer::backup(hashes, checksum.checksum)
+            } else {
+                let start = file_start(&Records(&view), hashes, FILE_BYTES.get() as u64);
+                hashes.start = observe(&shard, start)?;
+                Writer::packed_backup(hashes, (!is_verified).then_some(checksum.checksum))
+            };
+            Ok(Self { start: hashes.start, shard, view, checksum, writer })
         };
 
         // Fails only when the runtime shuts down.
@@ -126,11 +147,18 @@ impl ReplicaBackup {
         mut self: Box<Self>,
         blocking: &Blocking,
     ) -> Result<Option<(Bytes, Box<Self>)>, BackupError> {
+        let shard = Arc::clone(&self.shard);
+        let start = self.start;
         let read = move || {
             let chunk = observe(&self.shard, self.writer.next_chunk(&Records(&self.view)))?;
-            Ok(chunk.map(|chunk| (chunk.into(), self)))
+            Ok::<_, BackupError>(chunk.map(|chunk| (chunk.into(), self)))
         };
-        blocking.run(read).await.map_err(|_| SubmitError::ShuttingDown)?
+
+        let next = blocking.run(read).await.map_err(|_| SubmitError::ShuttingDown)??;
+        if next.is_none() {
+            *shard.backed_up.lock() = Some((start, Instant::now()));
+        }
+        Ok(next)
     }
 }
 

@@ -9,7 +9,8 @@ use oncekey_state_machine::{
 };
 use oncekey_storage::state::ShardReader;
 use oncekey_types::{LogIndex, ShardId, TimestampMs};
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     environment::{
@@ -41,6 +42,8 @@ pub(crate) struct Shard {
     pub(crate) faults: FaultSink,
     /// Has [`DISK_READS_MAX`] permits.
     pub(crate) disk_reads: Arc<Semaphore>,
+    /// The hash down to which a backup has read this replica, and when.
+    pub(crate) backed_up: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Shard {

@@ -9,20 +9,23 @@ use std::{
     time::Duration,
 };
 
-use oncekey_state_machine::NetCount;
+use oncekey_state_machine::{NetCount, codec::appended};
 use oncekey_storage::disk::DiskSpace;
 use oncekey_types::{HashRange, LogIndex, NodeId, ShardId, TimestampMs};
 use parking_lot::Mutex;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
-    cluster::state::{MEMBERSHIP_GROUP, shard_of_group},
+    cluster::{
+        fence::FenceState,
+        state::{MEMBERSHIP_GROUP, shard_of_group},
+    },
     environment::{Clock, cluster_clock::ClockReading},
     failover::alarm::GroupAlarm,
     group::{monitor, raft_group::Group},
     liveness::{detector::Liveness, peer_table::PeerPath},
-    membership::groups::Groups,
+    membership::{fencing, groups::Groups},
     replication::types::LogId,
     shard::handle::Shard,
     transport::pool::PeerPool,
@@ -70,13 +73,9 @@ pub struct NodeReport {
     /// What it knows of the other members' clocks. Release 0.1 does not send this.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub clocks: Option<BTreeMap<NodeId, ClockReading>>,
-}
-
-/// Decodes an optional field at the end of a message, which is `None` if the bytes end before it.
-fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    Ok(Option::deserialize(from).unwrap_or(None))
+    /// Whether it is fenced. Release 0.1 does not send this either.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub fence: Option<FenceState>,
 }
 
 /// The last repair of a replica.
@@ -212,6 +211,7 @@ impl Reporter {
             server_alarms: self.server_alarms.lock().clone(),
             repairs: self.groups.all().filter_map(recent_repair).collect(),
             clocks: Some(self.groups.clock.readings()),
+            fence: Some(self.groups.fence.state()),
         }
     }
 
@@ -290,7 +290,7 @@ impl Reports {
     }
 }
 
-/// Polls all other nodes for their reports, and passes their times on to the cluster's clock. Runs
+/// Polls all other nodes for their reports, and passes on their times and fences. Runs
 /// until the node stops.
 pub(crate) async fn gather(groups: Arc<Groups>, reports: Arc<Reports>) {
     let pool = &groups.pool;
@@ -306,6 +306,10 @@ pub(crate) async fn gather(groups: Arc<Groups>, reports: Arc<Reports>) {
             Some(Ok((node, asked, reply))) = requests.join_next() => {
                 pending.remove(&node);
                 if let Ok::<NodeReport, _>(report) = reply {
+                    // The fence comes first, because a node acknowledges nothing without a time.
+                    if let Some(fence) = report.fence {
+                        fencing::follow(&groups, node, fence).await;
+                    }
                     note_clocks(&groups, node, &report, Instant::elapsed(&asked));
                     reports.0.lock().insert(node, (Instant::now(), report));
                 }

@@ -37,6 +37,7 @@ macro_rules! kinds {
 
 kinds! {
     NotAMember = "not_a_member", Page;
+    Fenced = "fenced", Page;
     QuorumLost = "quorum_lost", Page;
     MembershipWithoutQuorum = "membership_without_quorum", Page;
     ReplicasDisagree = "replicas_disagree", Page;

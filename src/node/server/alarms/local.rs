@@ -106,6 +106,10 @@ impl Watch {
             let detail = "it serves no client until `oncekey restore` has finished";
             alarms.push(AlarmKind::RestorePending.alarm("waits for a restore", detail));
         }
+        if app.node.is_fenced() {
+            let detail = "it acknowledges no write until `oncekey cluster fence --lift`";
+            alarms.push(AlarmKind::Fenced.alarm("is fenced", detail));
+        }
         if app.node.scrub_age() > SCRUB_AGE_MAX {
             let detail = "damage to records that nobody fetches may go unnoticed";
             alarms.push(

@@ -40,6 +40,7 @@ pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     app.check_restored()?;
 
     let status = app.node.status();
+    let origin = app.node.epoch();
     let forming = || Problem::new(Code::NotReady, "the cluster is forming");
     let no_epoch = || Problem::new(Code::NotReady, "the node does not know the epoch yet");
     let members = status.members.into_iter().map(|(id, status)| {
@@ -54,10 +55,13 @@ pub(crate) async fn plan(State(app): Shared) -> Result<Json<Plan>, Rejection> {
     Ok(Json(Plan {
         cluster: status.cluster,
         cluster_id: format!("{:016x}", status.cluster_id.ok_or_else(forming)?),
-        epoch: app.node.epoch().epoch.ok_or_else(no_epoch)?,
+        epoch: origin.epoch.ok_or_else(no_epoch)?,
         cluster_version: status.pinned_version,
         replicas: replicas.collect(),
         members: members.collect(),
+        time: app.node.time(),
+        restored_from: origin.backup,
+        is_drill: origin.backup.is_some() && origin.signature.is_none(),
     }))
 }
 

@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::SHA256;
 use axum::{Json, extract::State};
+use futures_util::future::try_join;
 use oncekey_api::{
-    Code, Problem,
-    import::{self, Imported},
+    Code, Problem, convert,
+    import::{self, Importable, Imported},
     keys,
 };
 use oncekey_state_machine::{
-    command::{Command, PublishKeys, PublishMode},
-    outcome::{Outcome, Refusal},
+    ClusterVersion, Footprint,
+    command::{Command, Credentials, PublishKeys, PublishMode},
+    outcome::Outcome,
     query::{DryRun, Query, QueryResult},
 };
 use unicode_normalization::is_nfc;
@@ -38,44 +40,66 @@ pub(crate) async fn import(
     let user = given.user.clone();
     let command = Command::PublishKeys(check(&app, given).await?.into());
     let committed = app.node.write(&user, command, app.write_deadline()).await?;
-    reply(committed.outcome)
+    Ok(Json(Imported { repeated: is_repeated(committed.outcome)? }))
 }
 
 /// Answers as [`import()`] would, without changing anything.
 pub(crate) async fn dry_run(
     State(app): Shared,
     JsonBody(given): JsonBody<import::Device>,
-) -> Result<Json<Imported>, Rejection> {
+) -> Result<Json<Importable>, Rejection> {
     let publish = check(&app, given).await?;
-    let dry_run = DryRun { wall: app.time()?, policy: app.policy, publish };
-    let Routed(_, answer) = app.read(&Query::DryRun(dry_run.into())).await?;
-    let QueryResult::DryRun(outcome) = answer else { return Err(internal().into()) };
-    reply(outcome)
+    let user = Query::User { user: publish.user.clone() };
+    let dry_run = DryRun { wall: app.time()?, policy: app.policy, publish: publish.clone() };
+    let dry_run = Query::DryRun(dry_run.into());
+
+    let answers = try_join(app.read(&dry_run), app.read(&user)).await?;
+    let (Routed(_, QueryResult::DryRun(outcome)), Routed(_, QueryResult::User(user))) = answers
+    else {
+        return Err(internal().into());
+    };
+
+    let registered = user.iter().flat_map(|user| &user.devices).map(|view| view.device);
+    let footprint = Footprint::of(&publish, registered.collect()).to_bytes().into();
+    Ok(Json(Importable { repeated: is_repeated(outcome)?, footprint }))
 }
 
 /// Checks the keys of a device, and returns its command. The check runs on the paced workers, which
 /// keeps an import from crowding out other requests.
 async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem> {
     app.check_restored()?;
-    let import::Device { user, device, registration_id, identity_key, signed_prekey, pools, epoch } =
-        given;
+    let import::Device { user, device, identity_key, epoch, .. } = given;
     if !is_nfc(user.as_str()) {
         let detail = format!("the name of the user is invalid: {NOT_NFC}");
         return Err(Problem::with(Code::InvalidBody, detail, at("/user")));
     }
 
+    let signs = given.authentication_key.is_some();
+    if signs && app.node.active_version() < ClusterVersion::SECOND {
+        let detail =
+            "the cluster cannot import a device that signs until `oncekey cluster finalize`";
+        return Err(Problem::with(Code::ImportConflict, detail, at("/authentication_key")));
+    }
+    if !signs && given.device_list.is_some() {
+        let detail = "only a device with an `authentication_key` can have a device list";
+        return Err(Problem::with(Code::InvalidBody, detail, at("/device_list")));
+    }
+
     let body = keys::PublishKeys {
         identity_key: Some(identity_key.clone()),
-        registration_id,
-        signed_prekey,
-        pools,
+        registration_id: given.registration_id,
+        signed_prekey: given.signed_prekey,
+        pools: given.pools,
+        authentication_key: given.authentication_key,
+        authentication_signature: given.authentication_signature,
+        device_list: given.device_list,
         ..keys::PublishKeys::default()
     };
     app.metrics.signatures.add(Work::of(&body).signatures as u64);
 
     let now = app.time()?.to_seconds();
     let check = move || {
-        let author = Author { user, device, signed_by: None };
+        let author = Author { user, device, signed_by: signs.then_some(Credentials::OPERATOR) };
         let mode = PublishMode::Import { digest: digest(&body)? };
         let body = keys::PublishKeys { epoch: Some(epoch), ..body };
         publish::command(author, mode, identity_key, body, now)
@@ -90,34 +114,10 @@ fn digest(body: &keys::PublishKeys) -> Result<[u8; 32], Problem> {
     aws_lc_rs::digest::digest(&SHA256, &json).as_ref().try_into().map_err(|_| internal())
 }
 
-fn reply(outcome: Outcome) -> Result<Json<Imported>, Rejection> {
+fn is_repeated(outcome: Outcome) -> Result<bool, Problem> {
     match outcome {
-        Outcome::Published(published) => Ok(Json(Imported { repeated: published.repeated })),
-        Outcome::Refused(refusal) => Err(explain(refusal).into()),
-        _ => Err(internal().into()),
-    }
-}
-
-/// Converts a refusal into an error for the operator. The usual texts of some refusals give advice
-/// that only a device can follow, so those are reworded.
-fn explain(refusal: Refusal) -> Problem {
-    match refusal {
-        Refusal::AccountSigns => {
-            let detail =
-                "the devices of this user sign their requests, and an imported device cannot";
-            Problem::with(Code::ImportConflict, detail, at("/user"))
-        }
-        Refusal::UnknownDevice { .. } => {
-            let detail = "the device has no signed prekey and no new KeyPackage; leave it out";
-            Problem::with(Code::InvalidBody, detail, at("/signed_prekey"))
-        }
-        Refusal::EpochMismatch { current, .. } => {
-            let detail = format!(
-                "the cluster is in epoch {current}; one that was restored from a backup may have handed out \
-                 these keys before, so set `epoch` only if they were never imported"
-            );
-            Problem::with(Code::EpochChanged, detail, at("/epoch"))
-        }
-        other => other.into(),
+        Outcome::Published(published) => Ok(published.repeated),
+        Outcome::Refused(refusal) => Err(convert::import_refusal(refusal)),
+        _ => Err(internal()),
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod events;
 #[cfg(feature = "failpoints")]
 pub(crate) mod failpoints;
+pub(crate) mod fence;
 pub(crate) mod import;
 pub(crate) mod keys;
 mod many;

@@ -1,5 +1,5 @@
 //! Fills a new cluster from a backup. The operator's tool calls [`begin`], then [`records`] for
-//! each chunk, then [`erasures`] and [`end`]. Every step is idempotent.
+//! each chunk, then [`erasures`], [`removals`] and [`end`]. Every step is idempotent.
 //!
 //! No step iterates over a list of shards, because this node may not know the newest shards, and a
 //! split may be moving users meanwhile. Instead, a step walks through the hash space: it looks up
@@ -17,7 +17,7 @@ use axum::{
 use futures_util::future::try_join_all;
 use oncekey_api::{
     Code, Problem,
-    backup::{Erasure, Erasures, Restore, Restored},
+    backup::{DeviceAddress, Erasure, Erasures, Removals, Restore, Restored},
 };
 use oncekey_state_machine::{
     ClusterVersion, EpochSignature, ShardOrigin,
@@ -39,7 +39,7 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
-/// The body limit of a request with erasures. It allows for user names that consist entirely of
+/// The body limit of a request with erasures or removals. It allows for user names that consist entirely of
 /// control characters, which take six bytes each in JSON. With a lower limit, an attacker could
 /// register such names and have them erased, and every later restore would fail on this request.
 pub(crate) const ERASURES_MAX_BYTES: usize = Erasures::MAX * (6 * limits::USER_ID_MAX_BYTES + 64);
@@ -105,7 +105,7 @@ fn check_version(app: &App, cluster_version: ClusterVersion) -> Result<(), Probl
     let active = app.node.status().version.active;
     if active < cluster_version {
         let detail = format!(
-            "the backup needs cluster version {cluster_version}, but this cluster has version {active}: upgrade its \
+            "the restore needs cluster version {cluster_version}, but this cluster has version {active}: upgrade its \
              nodes and run `oncekey cluster finalize`; nothing was changed"
         );
         return Err(Problem::new(Code::MembershipConflict, detail));
@@ -170,19 +170,40 @@ pub(crate) async fn erasures(
     params: Params,
     JsonBody(Erasures { erasures }): JsonBody<Erasures>,
 ) -> Result<StatusCode, Rejection> {
+    let steps = erasures.into_iter().map(|Erasure { user, next_installation }| {
+        (UserHash::of(&user), RestoreStep::Erase { user, next_installation })
+    });
+    in_owners(&app, &params, steps).await
+}
+
+/// Removes devices from the restored data, so that the restore does not undo their removal.
+pub(crate) async fn removals(
+    State(app): Shared,
+    params: Params,
+    JsonBody(Removals { removals }): JsonBody<Removals>,
+) -> Result<StatusCode, Rejection> {
+    check_version(&app, ClusterVersion::SECOND)?;
+    let steps = removals.into_iter().map(|DeviceAddress { user, device }| {
+        (UserHash::of(&user), RestoreStep::Remove { user, device })
+    });
+    in_owners(&app, &params, steps).await
+}
+
+/// Commits each of the `steps` in the shard that owns its hash.
+async fn in_owners(
+    app: &App,
+    params: &Params,
+    steps: impl ExactSizeIterator<Item = (UserHash, RestoreStep)>,
+) -> Result<StatusCode, Rejection> {
     let backup = params.get("backup")?;
     let epoch = params.get("epoch")?;
-    if erasures.len() > Erasures::MAX {
-        let detail = format!("send at most {} erasures in a request", Erasures::MAX);
+    if steps.len() > Erasures::MAX {
+        let detail = format!("send at most {} in a request", Erasures::MAX);
         return Err(Problem::new(Code::LimitExceeded, detail).into());
     }
 
-    let steps = erasures.into_iter().map(|Erasure { user, next_installation }| {
-        let hash = UserHash::of(&user);
-        let step = RestoreStep::Erase { user, next_installation };
-        in_owner(&app, hash, command::Restore { backup, epoch, step })
-    });
-    try_join_all(steps).await?;
+    let commit = |(hash, step)| in_owner(app, hash, command::Restore { backup, epoch, step });
+    try_join_all(steps.map(commit)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -179,6 +179,7 @@ pub(crate) fn unanswered(error: &SubmitError) -> Problem {
             let extensions = Extensions { retry_after_s, ..Extensions::default() };
             Problem::with(Code::InsufficientStorage, error.to_string(), extensions)
         }
+        SubmitError::Fenced => Problem::new(Code::NotReady, error.to_string()),
         SubmitError::TooLarge => Problem::new(Code::BodyTooLarge, error.to_string()),
         SubmitError::ShuttingDown => Problem::new(Code::ShuttingDown, "ask another node"),
         SubmitError::Fault(_) => {

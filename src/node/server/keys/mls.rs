@@ -10,7 +10,7 @@ use oncekey_types::{OneTimePreKeyId, PreKeyKind, UnixSeconds, key, limits::KEY_P
 
 use super::{
     key_package::{self, KeyPackage, KeyPackageError},
-    parse::{invalid_key, prekey_pointer, within},
+    parse::{Validity, invalid_key, prekey_pointer, within},
     signature_key::SignatureKey,
 };
 use crate::http::reply::{at, over_limit};
@@ -23,7 +23,7 @@ pub(super) struct Expected<'a> {
     pub(super) identity_key: &'a key::IdentityKey,
     /// The same key, parsed.
     pub(super) signature_key: SignatureKey,
-    pub(super) now: UnixSeconds,
+    pub(super) validity: Validity,
 }
 
 /// What a KeyPackage is uploaded as.
@@ -88,7 +88,8 @@ impl Expected<'_> {
         self.check_matches(&package, suite, usage)
             .map_err(|reason| refused(Code::InvalidKey, reason))?;
         package.verify(&self.signature_key).map_err(invalid)?;
-        self.check_lifetime(&package).map_err(|reason| refused(Code::InvalidValidity, reason))?;
+        self.check_lifetime(&package, usage)
+            .map_err(|reason| refused(Code::InvalidValidity, reason))?;
 
         let expires = package.not_after;
         let id = OneTimePreKeyId(id.unwrap_or_default());
@@ -131,12 +132,16 @@ impl Expected<'_> {
     /// MLS libraries tolerate no clock skew, so we tolerate none either. We set no maximum
     /// lifetime, because the libraries enforce none, and by default a KeyPackage of ts-mls never
     /// expires.
-    fn check_lifetime(&self, package: &KeyPackage<'_>) -> Result<(), String> {
+    fn check_lifetime(&self, package: &KeyPackage<'_>, usage: Usage) -> Result<(), String> {
         let start = package.not_before.0;
         let end = package.not_after.0;
-        let now = self.now.0;
+        let now = self.validity.now.0;
+        let needed_at = match usage {
+            Usage::OneTime => now,
+            Usage::LastResort => self.validity.reusable_at.0,
+        };
 
-        if end <= now {
+        if end <= needed_at {
             return Err(format!(
                 "it expired at the Unix time {end}, and the server's clock shows {now}; check the device's \
                  clock, and make a new one"

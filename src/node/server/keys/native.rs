@@ -10,7 +10,7 @@ use oncekey_api::{
     keys::{self, PoolKeys, PreKey},
 };
 use oncekey_state_machine::command::PoolUpload;
-use oncekey_types::{PreKeyKind, UnixSeconds, key, limits};
+use oncekey_types::{PreKeyKind, key, limits};
 use oncekey_x3dh::{
     Address, Suite,
     keys::{
@@ -21,7 +21,7 @@ use oncekey_x3dh::{
 };
 
 use super::parse::{
-    check_ids, invalid_key, prekey_pointer, signature, valid_key, verify, with_id, within,
+    Validity, check_ids, invalid_key, prekey_pointer, signature, valid_key, verify, with_id, within,
 };
 use crate::http::reply::{at, internal, over_limit};
 
@@ -37,7 +37,7 @@ pub(super) fn signed_prekey(
     owner: &Owner,
     given: keys::SignedPreKey,
     pools: &mut [PoolKeys],
-    now: UnixSeconds,
+    Validity { now, reusable_at }: Validity,
 ) -> Result<key::SignedPreKey, Problem> {
     within("/signed_prekey", check_id(given.id.0))?;
 
@@ -61,7 +61,7 @@ pub(super) fn signed_prekey(
         let detail = "`created` seems to be in milliseconds; send it and `expires` in Unix seconds";
         return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/created")));
     }
-    if expires <= now || expires <= created {
+    if expires <= reusable_at || expires <= created {
         let detail = "the signed prekey has expired, or expires before it was created";
         return Err(Problem::with(Code::InvalidValidity, detail, at("/signed_prekey/expires")));
     }

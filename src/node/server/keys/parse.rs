@@ -3,10 +3,18 @@
 use std::{collections::BTreeMap, fmt::Display};
 
 use oncekey_api::{Code, Problem, keys::PreKey};
-use oncekey_types::{OneTimePreKeyId, key, plural};
+use oncekey_types::{OneTimePreKeyId, UnixSeconds, key, plural};
 use oncekey_x3dh::keys::{KeyError, Signature};
 
 use crate::http::reply::at;
+
+/// The times against which the lifetimes of keys are checked.
+#[derive(Clone, Copy)]
+pub(super) struct Validity {
+    pub(super) now: UnixSeconds,
+    /// Signed and last-resort prekeys must not have expired by this time.
+    pub(super) reusable_at: UnixSeconds,
+}
 
 /// Prefixes the JSON pointer of an error with `parent`. So a check can report a field relative to
 /// its own input, without knowing where that is in the body.

@@ -20,7 +20,7 @@ use oncekey_x3dh::{Address, keys::IdentityPublic};
 use super::{
     check::{device_list, verify_authentication_key},
     key_package, libsignal, mls, native, opaque,
-    parse::{invalid_key, valid_key, within},
+    parse::{Validity, invalid_key, valid_key, within},
     signature_key::SignatureKey,
 };
 use crate::http::reply::{at, over_limit};
@@ -77,7 +77,11 @@ pub(crate) fn command(
     let signed = signed_parts(&author, &identity_key, &body)?;
 
     let keys::PublishKeys { time, epoch, registration_id, signed_prekey, pools, .. } = body;
-    let (signed_prekey, pools) = prekeys(address, &identity_key, signed_prekey, pools, now)?;
+
+    // A device that has been offline for long must not get lost in a migration.
+    let is_import = matches!(mode, PublishMode::Import { .. });
+    let validity = Validity { now, reusable_at: if is_import { UnixSeconds(0) } else { now } };
+    let (signed_prekey, pools) = prekeys(address, &identity_key, signed_prekey, pools, validity)?;
     Ok(PublishKeys {
         user: author.user,
         device: author.device,
@@ -98,7 +102,7 @@ fn prekeys(
     identity_key: &IdentityKey,
     signed_prekey: Option<keys::SignedPreKey>,
     mut pools: Vec<keys::PoolKeys>,
-    now: UnixSeconds,
+    validity: Validity,
 ) -> Result<(Option<SignedPreKey>, Vec<PoolUpload>), Problem> {
     if identity_key.kind == IdentityKind::Opaque {
         opaque::identity(&identity_key.key)?;
@@ -120,7 +124,7 @@ fn prekeys(
         let identity = IdentityPublic::from_ed25519(&identity_key.key.0);
         let owner = native::Owner { address, identity: valid_key("/identity_key/key", identity)? };
         let prekey =
-            signed_prekey.map(|given| native::signed_prekey(&owner, given, &mut pools, now));
+            signed_prekey.map(|given| native::signed_prekey(&owner, given, &mut pools, validity));
         let prekey = prekey.transpose()?;
         return Ok((prekey, check_pools(pools, |pool| native::pool(&owner, pool))?));
     }
@@ -130,7 +134,7 @@ fn prekeys(
     if signed_prekey.is_some() {
         return Err(invalid_key("/signed_prekey", mls::ONLY_KEY_PACKAGES));
     }
-    let expected = mls::Expected { identity_key, signature_key, now };
+    let expected = mls::Expected { identity_key, signature_key, validity };
     Ok((None, check_pools(pools, |pool| expected.pool(pool))?))
 }
 

@@ -29,7 +29,7 @@ use crate::{
     app::App,
     auth::Access,
     handlers::{
-        admin, backup, bundles, check, cluster, devices, diagnosis, events, import, keys,
+        admin, backup, bundles, check, cluster, devices, diagnosis, events, fence, import, keys,
         metrics::{self, CONTENT_TYPE},
         reports, restore, status_page, tlog, users, version,
     },
@@ -401,6 +401,11 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .body(json::<check_types::Check>)
         .replies(Json(json::<check_types::CheckStatus>))
         .problems(&[&[NotReady]]),
+    operation(Post, path::CLUSTER_FENCE, "fence", handler!(fence::fence))
+        .summary("Stop the cluster from acknowledging writes before its last backup, or let it do so again. \
+               This needs no quorum.")
+        .body(json::<backup_types::Fence>)
+        .replies(Json(json::<backup_types::Fenced>)),
     operation(Get, path::BACKUP, "backup_plan", handler!(backup::plan))
         .summary("Get what a backup needs to know: the cluster's identity, its members and this node's replicas.")
         .replies(Json(json::<backup_types::Plan>))
@@ -436,6 +441,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .body(json::<backup_types::Erasures>)
         .body_max_bytes(restore::ERASURES_MAX_BYTES)
         .problems(&[&[ClusterNotNew, EpochChanged, LimitExceeded, NoQuorum]]),
+    operation(Post, path::RESTORE_REMOVALS, "restore_removals", handler!(restore::removals))
+        .audit(Audit::Sampled)
+        .summary("Remove the named devices from the restored data. Send this after all chunks.")
+        .body(json::<backup_types::Removals>)
+        .body_max_bytes(restore::ERASURES_MAX_BYTES)
+        .problems(&[&[ClusterNotNew, EpochChanged, LimitExceeded, MembershipConflict, NoQuorum]]),
     operation(Post, path::RESTORE_END, "restore_end", handler!(restore::end))
         .summary("Finish the restore. The cluster serves clients from then on.")
         .replies(Json(json::<backup_types::Restored>))
@@ -452,7 +463,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .summary("Check whether a device would be imported. Changes nothing.")
         .body(json::<import_types::Device>)
         .body_max_bytes(limits::PUBLISH_MAX_BYTES)
-        .replies(Json(json::<import_types::Imported>))
+        .replies(Json(json::<import_types::Importable>))
         .problems(&[IMPORT, PUBLISH]),
 ];
 

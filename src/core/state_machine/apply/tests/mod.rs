@@ -2,10 +2,12 @@
 #![expect(clippy::cast_possible_truncation, reason = "test values are small")]
 
 mod access_keys;
+mod backup;
 mod cost;
 mod erase;
 mod exhaustive;
 mod expiry;
+mod first_upload;
 mod import;
 mod inspection;
 mod invariants;

@@ -138,6 +138,8 @@ pub(super) struct Device {
     inherited: TimestampMs,
     /// The publishes that it has accepted, in the order of their arrival.
     writes: Vec<PublishKeys>,
+    /// The time of the first upload to each pool, if another cluster may have had its keys.
+    first_uploads: Option<BTreeMap<PreKeyKind, TimestampMs>>,
     /// How many of them came under the first cluster version.
     first_version_writes: usize,
     /// In the order of their creation.
@@ -292,7 +294,10 @@ impl User {
         *self = Self { installations, resets, endings, erased, events, ..Self::default() };
     }
 
-    fn restore(&mut self) {
+    fn restore(&mut self, version: ClusterVersion) {
+        for device in self.devices.values_mut().filter(|_| version > ClusterVersion::FIRST) {
+            device.first_uploads = Some(BTreeMap::new());
+        }
         self.handed_out.extend(self.waiting());
         for pool in self.devices.values_mut().flat_map(|device| &mut device.pools) {
             pool.keys.clear();
@@ -409,7 +414,7 @@ impl Model {
     pub(super) fn restored(&self, epoch: Epoch) -> Self {
         let mut new = Self { epoch, answers: Vec::new(), ..self.clone() };
         new.deficits.clear();
-        new.users.values_mut().for_each(User::restore);
+        new.users.values_mut().for_each(|user| user.restore(self.version));
         new
     }
 

@@ -88,11 +88,13 @@ impl Replicas {
 
     pub(super) fn backup(&self, hashes: HashRange) -> Vec<Record> {
         self.read(|state| {
-            records_in(
-                state,
-                Writer::backup(hashes, crate::Checksum::of(state).unwrap()),
-                Content::Backup,
-            )
+            let checksum = crate::Checksum::of(state).unwrap();
+            let records = records_in(state, Writer::backup(hashes, checksum), Content::Backup);
+            for checksum in [Some(checksum), None] {
+                let packed = Writer::packed_backup(hashes, checksum);
+                assert!(records_in(state, packed, Content::Backup) == records);
+            }
+            records
         })
     }
 

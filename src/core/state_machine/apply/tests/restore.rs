@@ -40,6 +40,10 @@ fn refused(refusal: Refusal) -> Outcome {
     Outcome::Refused(refusal)
 }
 
+fn with_new_keys(device: u32, ids: &[u32]) -> Command {
+    PublishKeys { epoch: Some(EPOCH), ..registration(device, ids) }.into()
+}
+
 /// The records of a backup of `shard`.
 pub(super) fn backup(shard: &Shard) -> Vec<RawRecord> {
     let mut writer =
@@ -68,7 +72,7 @@ fn a_restored_shard_has_the_devices_and_none_of_their_one_time_prekeys() {
     let other = Refusal::EpochMismatch { given: Epoch::FIRST, current: EPOCH };
     assert_eq!(new.apply(late.into()), refused(other), "the old cluster may have issued them");
 
-    assert_eq!(added(&new.register(2, &[6])), 1);
+    assert_eq!(added(&new.apply(with_new_keys(2, &[6]))), 1);
     assert_eq!(new.installation(2), Some(InstallationId(1_790_000_000)));
     assert_eq!(new.fetch("alice", "b"), [0, 6]);
 }
@@ -82,9 +86,9 @@ fn the_keys_that_were_waiting_in_a_backup_count_as_handed_out_even_after_a_remov
     let steps = [RestoreStep::Begin(None), RestoreStep::Put(backup(&old)), RestoreStep::End];
     new.batch(steps.map(step).into());
 
-    assert_eq!(added(&new.register(1, &[1, 2, 3])), 1);
+    assert_eq!(added(&new.apply(with_new_keys(1, &[1, 2, 3]))), 1);
     new.remove(1);
-    assert_eq!(added(&new.register(1, &[1, 2])), 0);
+    assert_eq!(added(&new.apply(with_new_keys(1, &[1, 2]))), 0);
 }
 
 #[test]
@@ -242,7 +246,7 @@ fn no_duplicate_of_its_records_brings_back_a_user_whom_the_restore_has_erased() 
     assert_eq!(new.view(), None);
     assert_eq!(new.register(1, &[]), refused(Refusal::KeyOfErasedUser));
 
-    assert_eq!(added(&new.register(2, &[1])), 1);
+    assert_eq!(added(&new.apply(with_new_keys(2, &[1]))), 1);
     assert_eq!(new.apply(erase_step(next)), done(EPOCH));
     assert_eq!(new.installation(2), Some(InstallationId(next)));
 }

@@ -339,7 +339,7 @@ const EXPECTED_OUTCOMES: &str = "\
 /// Every run with splits must produce each of these.
 const EXPECTED_WITH_SPLITS: &str = "\
     Published, DeviceRemoved, DeviceListPut, Issued, Exhausted, Withheld, MlKem1024, KeyPackage, \
-    EpochMismatch, a split after a restore, a restore into 2 shards, a retry moves to shard 1, \
+    a first upload is only remembered, EpochMismatch, a split after a restore, a restore into 2 shards, a retry moves to shard 1, \
     a retry moves to shard 3, on the way, KeyOfErasedUser, AccessKeyPut, WrongAccessKey, \
     event: Removal, a handed-out key is skipped, in a split: true";
 

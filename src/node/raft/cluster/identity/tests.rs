@@ -123,7 +123,7 @@ fn no_flipped_bit_changes_what_is_read_from_the_file() {
     let disk = Arc::new(oncekey_storage::disk::SimDisk::default().mount());
     let path = Path::new(FILE);
     Identity::open(path, disk.clone(), "test", NodeId(1)).unwrap();
-    let intact = read(&*disk).unwrap();
+    let intact = small_file::read(&*disk, FILE).unwrap();
     for bit in 0..8 * intact.len() {
         let mut bytes = intact.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);

@@ -21,7 +21,9 @@ fn request(line: &Value) -> Request {
 async fn import(node: &Fixture, line: &Value) -> Reply {
     let foretold = node.ask_admin(Request::json("POST", path::IMPORT_DRY_RUN, line)).await;
     let reply = node.ask_admin(request(line)).await;
-    assert_eq!(foretold.body, reply.body);
+    let mut foretold = foretold.json();
+    foretold.as_object_mut().unwrap().remove("footprint");
+    assert_eq!(foretold, reply.json());
     reply
 }
 

@@ -22,6 +22,13 @@ impl User {
                 return Ok(Outcome::Published(Published { repeated: true, ..Default::default() }));
             }
             self.check_import(command.device)?;
+            let is_in_use = self.devices.is_empty()
+                || self.devices.values().any(|device| device.last_write() > TimestampMs(0))
+                || self.lists.last() != command.device_list();
+            let joins_signers = command.signed.is_some() && self.signs == Some(true);
+            if joins_signers && is_in_use && !context.is_first_version {
+                return Err(Refusal::AccountSigns);
+            }
         } else {
             self.check_time(command, old, context)?;
         }
@@ -196,7 +203,8 @@ impl User {
         if has_other_identity && command.mode != PublishMode::ReplaceIdentity {
             return Err(Refusal::IdentityKeyChanged);
         }
-        if !is_complete(command) {
+        let is_bare_import = command.imports_bare_device() && !is_first_version;
+        if !is_complete(command) && !is_bare_import {
             let unknown = Refusal::UnknownDevice { device: new.device };
             return Err(old.map_or(unknown, |_| Refusal::IncompleteInstallation));
         }
@@ -240,6 +248,9 @@ impl User {
         let has_predecessor = old.is_some() || self.ended(id) > TimestampMs(0);
         let after_old = old.filter(|_| !context.is_first_version).map(Device::after_writes);
         let began = after_old.map_or(time, |after_old| after_old.max(time));
+        let may_be_newer_than_backup = !context.is_first_version
+            && !context.epoch.is_first()
+            && context.wall.0 <= context.epoch.0 + 30 * 24 * 3600 * 1000;
         let info = DeviceInfo {
             identity_key: command.identity_key.clone(),
             registration_id: None,
@@ -254,6 +265,7 @@ impl User {
             reinstalled: if has_predecessor { began } else { TimestampMs(0) },
             inherited: old.map(Device::registered).unwrap_or_default(),
             writes: Vec::new(),
+            first_uploads: may_be_newer_than_backup.then(BTreeMap::new),
             first_version_writes: 0,
             pools: Vec::new(),
             signed_at: context.wall,

@@ -8,8 +8,9 @@ use super::*;
 struct Publishing<'a> {
     time: TimestampMs,
     is_first_version: bool,
+    promises_new_keys: bool,
     device: &'a mut Device,
-    handed_out: &'a BTreeSet<ByteString>,
+    handed_out: &'a mut BTreeSet<ByteString>,
     /// The keys that waited in any pool of the user when the publish began, and those that it adds.
     pooled: BTreeSet<ByteString>,
     reusable: &'a mut BTreeSet<ByteString>,
@@ -23,12 +24,24 @@ impl User {
         command: &PublishKeys,
         context: &Context,
     ) -> Result<Published, Refusal> {
+        let pooled = self.waiting();
+        let device = self.devices.get_mut(&command.device).expect("is registered");
+        let is_import = |write: &PublishKeys| matches!(write.mode, PublishMode::Import { .. });
+        let is_silent = device.last_write().0 < context.epoch.0.max(1);
+        if is_silent && !device.writes.is_empty() && !context.is_first_version {
+            device.first_uploads = Some(BTreeMap::new());
+        }
+        let names_restore = command.epoch.is_some_and(|epoch| !epoch.is_first());
+        let promises_new_keys =
+            is_import(command) || names_restore && !device.writes.iter().any(is_import);
+
         let mut publishing = Publishing {
+            promises_new_keys,
             time: command.time,
             is_first_version: context.is_first_version,
-            pooled: self.waiting(),
-            device: self.devices.get_mut(&command.device).expect("is registered"),
-            handed_out: &self.handed_out,
+            pooled,
+            device,
+            handed_out: &mut self.handed_out,
             reusable: &mut self.reusable,
             events: &mut self.events,
             reply: Published::default(),
@@ -174,6 +187,10 @@ impl Publishing<'_> {
         let is_replaced = |added| upload.replace && !is_superseded && added < time;
 
         let uploaded = if is_superseded { &[][..] } else { &upload.one_time_prekeys };
+        let first_uploads = self.device.first_uploads.as_mut();
+        let is_first_upload = first_uploads
+            .filter(|_| !uploaded.is_empty() && !self.promises_new_keys)
+            .is_some_and(|first_uploads| time <= *first_uploads.entry(kind).or_insert(time));
         let mut entering: Vec<OneTimePreKey> = Vec::new();
         let mut resent = Vec::new();
         for (position, prekey) in uploaded.iter().enumerate() {
@@ -185,6 +202,14 @@ impl Publishing<'_> {
             let is_kept = waiting.any(|(_, added)| is_replaced(*added));
             if let Some(by) = self.overwritten_at(&stored, prekey, is_new || is_kept, part)? {
                 self.supersede(part, by);
+                continue;
+            }
+
+            if is_new && is_first_upload {
+                self.events.push("a first upload is only remembered");
+                self.handed_out.insert(prekey.key.clone());
+                self.reply.skipped += 1;
+                new_ids.push(prekey.id);
                 continue;
             }
 

@@ -1,12 +1,15 @@
-//! Backups go to a real server of S3, SeaweedFS, and come back from it.
+//! Backups go to a real server of S3, SeaweedFS, and come back from it. A proxy in front of it has
+//! the demands of other providers, and injects faults.
 
-use std::{ffi::OsStr, fs, path::Path, process::Command};
+mod proxy;
+
+use std::{ffi::OsStr, fs, path::Path, process::Command, sync::Arc};
 
 use anyhow::{Context, Result, bail, ensure};
 use hyper::Method;
 use oncekey_admin::http::Http;
 use oncekey_api::{import::Device, path, user::User};
-use oncekey_harness::backups::{admins, awaiting_restore, backup, restore, verify};
+use oncekey_harness::backups::{admins, awaiting_restore, backup, operator_key, restore, verify};
 use oncekey_local::{
     Process, binary, log_tail,
     ports::Port,
@@ -15,6 +18,7 @@ use oncekey_local::{
 use oncekey_types::NodeId;
 use serde_json::json;
 
+use self::proxy::{Fault, Proxy};
 use crate::support::{LIMIT, file, program::succeeds, server};
 
 const PLACE: &str = "s3://backups/of/oncekey";
@@ -37,14 +41,20 @@ async fn backups_in_a_bucket_are_taken_pruned_verified_and_restored() -> Result<
     let older = folder_in(&s3.oncekey(WRITER, &take).await?)?;
 
     let wrong = ["writer", "a-wrong-secret"];
-    for (key, why) in [(wrong, "SignatureDoesNotMatch"), (READER, "AccessDenied")] {
-        s3.refuses(key, &take, &["the backup cannot be written", why]).await?;
-    }
+    s3.refuses(wrong, &take, &["SignatureDoesNotMatch"]).await?;
+    s3.refuses(READER, &take, &["the backup cannot be written", "AccessDenied"]).await?;
     s3.refuses(wrong, &verify(PLACE), &["403"]).await?;
 
     let last = import_users(&admin, dir.path()).await?;
     s3.refuses(READER, &take, &["the backup cannot be written", "AccessDenied"]).await?;
+    s3.proxy.inject([
+        ("partNumber=1", Fault::Refuse(400, "RequestTimeout")),
+        ("partNumber=2", Fault::Refuse(503, "SlowDown")),
+        ("partNumber=1", Fault::Corrupt),
+        ("ffffffff.backup?uploadId", Fault::LoseReply),
+    ]);
     let newest = folder_in(&s3.oncekey(WRITER, &take).await?)?;
+    ensure!(s3.proxy.has_injected_all());
     cluster.finish().await?;
     for (folder, has_parts) in [(&older, false), (&newest, true)] {
         let stored = s3.metadata(folder).await?.context("the file of a backup is missing")?;
@@ -54,6 +64,10 @@ async fn backups_in_a_bucket_are_taken_pruned_verified_and_restored() -> Result<
     s3.refuses(READER, &verify(&oldest), &["there is no manifest"]).await?;
     s3.oncekey(READER, &verify(&older)).await?;
     ensure!(folder_in(&s3.oncekey(READER, &verify(PLACE)).await?)? == newest);
+
+    s3.proxy.inject([("ffffffff.backup", Fault::Truncate)]);
+    let export = ["export", "--from", &older, "--operator-key", &operator_key()];
+    ensure!(s3.oncekey(READER, &export).await?.is_empty() && s3.proxy.has_injected_all());
 
     let mut cluster = awaiting_restore(oncekey_harness::builder().nodes(1)).await?;
     let output = s3.oncekey(READER, &restore(PLACE, &admins(&cluster))).await?;
@@ -90,6 +104,7 @@ fn folder_in(output: &str) -> Result<String> {
 struct S3 {
     _process: Process,
     _ports: Vec<Port>,
+    proxy: Arc<Proxy>,
     endpoint: String,
     /// The URL under which SeaweedFS shows the buckets as folders, without credentials.
     buckets: String,
@@ -128,7 +143,8 @@ impl S3 {
         })
         .await?;
         http.request(Method::POST, &format!("{buckets}backups/")).await?.expect_success()?;
-        Ok(Self { _process: process, _ports: ports, endpoint, buckets })
+        let (proxy, endpoint) = Proxy::start(ports[0].address()).await?;
+        Ok(Self { _process: process, _ports: ports, proxy, endpoint, buckets })
     }
 
     /// What the server knows of the file with the users in the `folder` of a backup, if it has that
@@ -149,7 +165,8 @@ impl S3 {
         let mut command = Command::new(binary::find()?);
         command.args(arguments).env_clear().envs([
             ("AWS_ACCESS_KEY_ID", id),
-            ("AWS_SECRET_ACCESS_KEY", secret),
+            // A secret that was read from a file ends like this.
+            ("AWS_SECRET_ACCESS_KEY", &format!("{secret}\n")),
             ("AWS_REGION", "us-east-1"),
             ("AWS_ENDPOINT", &self.endpoint),
             ("AWS_ALLOW_HTTP", "true"),
