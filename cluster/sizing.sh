@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Three nodes on this machine with many users, each with one device: how much disk, memory and CPU they take, how
-# long a restore, a backup and a restart take, and how fast devices upload. With X3DH=1, the devices have no KEM
-# prekeys, which are most of the data.
+# long a restore, a backup, an export and a restart take, and how fast devices upload. With X3DH=1, the devices have
+# no KEM prekeys, which are most of the data. USED_KEYS gives each so many used keys. It needs GNU time.
 #
 #   cargo build --release -p oncekey-cli -p oncekey-bench --features jemalloc && cluster/sizing.sh 1000000
 #   X3DH=1 cluster/sizing.sh 5000000
+#   USED_KEYS=2500 cluster/sizing.sh 40000
 set -euo pipefail
 cd "$(dirname "$0")/.."
 users=$1 program=$(realpath "${ONCEKEY:-target/release/oncekey}")
@@ -19,6 +20,8 @@ node() {
 }
 ready() { until curl --silent --fail --output /dev/null "http://127.0.0.1:1385$1/readyz"; do sleep 0.1; done; }
 timed() { local from; from=$(date +%s%N); "${@:2}" > /dev/null; echo "$1: $((($(date +%s%N) - from) / 1000000)) ms"; }
+measured() { /usr/bin/time --format "$1: %e s; the command took %U + %S s of CPU and %M kB" "${@:2}" > /dev/null; }
+cpu() { echo "the nodes have taken $(ps -o cputimes= -p "${nodes[*]}" | xargs) s of CPU"; }
 size() { du --summarize --block-size M "$1" | cut --fields 1; }
 
 # The key that the test signs with.
@@ -30,14 +33,16 @@ for id in 1 2 3; do node $id; done
 admin=http://127.0.0.1:13851,http://127.0.0.1:13852,http://127.0.0.1:13853
 until "$program" cluster --admin http://127.0.0.1:13851 init --peer 127.0.0.1:13862 --peer 127.0.0.1:13863 \
   > /dev/null 2>&1; do sleep 0.1; done
-timed restore "$program" restore --yes --from "$dir/backup" --admin "$admin" --key "$dir/operator.jwk"
+measured restore "$program" restore --yes --from "$dir/backup" --admin "$admin" --key "$dir/operator.jwk"
 for id in 1 2 3; do ready $id; done
 for id in 1 2 3; do
   echo "node $id: $(size "$dir/$id/state") of state, $(size "$dir/$id/log") of log," \
     "$(awk '/VmHWM/ { print int($2 / 1024) "M" }' "/proc/${nodes[$id]}/status") of memory at most," \
     "$(ps -o cputimes= -p "${nodes[$id]}") s of CPU since it started"
 done
-timed backup "$program" backup --to "$dir/again" --admin "$admin" --key "$dir/operator.jwk"
+measured backup "$program" backup --to "$dir/again" --admin "$admin" --key "$dir/operator.jwk"
+echo "$(size "$dir/again") in $(find "$dir/again" -name '*.backup' | wc --lines) files; $(cpu)"
+measured export "$program" export --from "$dir/again" --key "$dir/operator.jwk"
 rm -r "$dir/again"
 kill -9 "${nodes[3]}"
 wait "${nodes[3]}" 2> /dev/null || true

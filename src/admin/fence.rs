@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use oncekey_api::{
+    Code,
     backup::{Fence, Fenced},
     path,
 };
@@ -16,6 +17,10 @@ pub enum FenceError {
     Admin(#[from] AdminError),
     #[error(transparent)]
     MixedClusters(#[from] MixedClusters),
+    #[error(
+        "{0} runs a release without a fence; upgrade the nodes, or keep all clients away from them"
+    )]
+    Unsupported(String),
 }
 
 /// Raises or lifts the fence, and returns the members that have not confirmed it. It tells every
@@ -35,9 +40,17 @@ pub async fn set(admin: &Admin, fence: Fence) -> Result<BTreeSet<NodeId>, FenceE
         }
     }
 
-    let Fenced { unconfirmed } = admin.post(path::CLUSTER_FENCE, &fence).await?;
+    let Fenced { unconfirmed } = match admin.post(path::CLUSTER_FENCE, &fence).await {
+        Err(AdminError::Refused { endpoint, problem }) if problem.code == Code::NotFound => {
+            return Err(FenceError::Unsupported(endpoint));
+        }
+        reply => reply?,
+    };
     let mut lagging = BTreeSet::from_iter(unconfirmed);
     for node in reached {
+        if lagging.is_empty() {
+            break;
+        }
         if let Ok(Fenced { unconfirmed }) = node.post(path::CLUSTER_FENCE, &fence).await {
             lagging.retain(|member| unconfirmed.contains(member));
         }

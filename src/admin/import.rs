@@ -18,7 +18,7 @@ use oncekey_api::{
     import::{Importable, Imported},
     path,
 };
-use oncekey_state_machine::{Footprint, Rehearsal};
+use oncekey_state_machine::{DryRunAccount, Footprint};
 use oncekey_types::limits::{POOL_MAX, PUBLISH_MAX_BYTES};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -190,7 +190,7 @@ fn truncate_pools(device: &mut Value) -> usize {
 async fn rehearse(
     admin: &Admin,
     text: Option<Bytes>,
-    earlier: &mut Rehearsal,
+    earlier: &mut DryRunAccount,
 ) -> Result<Result<Imported, Problem>, LineError> {
     let Importable { repeated, footprint } = match send(admin, path::IMPORT_DRY_RUN, text).await? {
         Ok(importable) => importable,

@@ -15,8 +15,10 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 pub enum RecordsError {
     #[error("cannot read the file")]
     Read(#[from] io::Error),
-    #[error("line {line} is not a record such as {example}, on a line of its own")]
-    Malformed { line: u64, example: &'static str },
+    #[error(
+        "line {line} is not a record such as {example}, on a line of its own; see column {column}"
+    )]
+    Malformed { line: u64, column: usize, example: &'static str },
     #[error(
         "line {0} has a name that no user can have, because it is not in Unicode Normalization Form C \
          (NFC); normalize it, as you do for requests"
@@ -92,8 +94,10 @@ pub(crate) fn read_records<T: UserRecord>(
 ) -> Result<(), RecordsError> {
     let mut lines = Lines::new(file)?;
     while let Some(Line { number, text, .. }) = lines.next()? {
-        let record = text.and_then(|text| serde_json::from_slice::<T>(&text).ok());
-        let record = record.ok_or(RecordsError::Malformed { line: number, example: T::EXAMPLE })?;
+        let malformed =
+            |column| RecordsError::Malformed { line: number, column, example: T::EXAMPLE };
+        let text = text.ok_or_else(|| malformed(LINE_MAX_BYTES))?;
+        let record: T = serde_json::from_slice(&text).map_err(|error| malformed(error.column()))?;
         if !is_nfc(record.user().as_str()) {
             return Err(RecordsError::NotNormalized(number));
         }

@@ -104,7 +104,13 @@ async fn an_earlier_backup_brings_back_no_key_no_erased_user_and_no_removed_devi
     backend.publish("olga", 1, "olga", &[1, 2, 3]).await?.expect_success()?;
     ensure!(backend.drain("olga").await? == [1, 2, 3]);
     succeeds(&["user", "erase", "mia", "--yes", "--admin", &admins(&old)]).await?;
-    succeeds(&backup(&place, &admins(&old))).await?;
+    let newest = folder_in(&succeeds(&backup(&place, &admins(&old))).await?)?;
+
+    // While the newest backup is damaged, nobody can tell that Mia was erased.
+    let [file, aside] = ["users-ffffffff.backup", "aside"].map(|name| format!("{newest}/{name}"));
+    fs::rename(&file, &aside)?;
+    fails(&restore(&earlier, &admins(&new)), "its erasures are unknown").await?;
+    fs::rename(&aside, &file)?;
 
     // Bob has removed his second device, Carol has a new phone, and Dave has signed up.
     let list = dir.path().join("devices.jsonl").display().to_string();
@@ -121,6 +127,7 @@ async fn an_earlier_backup_brings_back_no_key_no_erased_user_and_no_removed_devi
     let expected = [r#"{"user":"carol","device":1}"#, r#"{"user":"dave","device":1}"#];
     ensure!(missing.eq(expected) && output.contains("users to erase again: 1;"), "{output}");
 
+    fails(&restore(&earlier, &admin), "with other --devices").await?;
     new.wait_ready().await?;
     let backend = Backend::of(&new, 1);
     for (user, devices) in [("olga", &[1][..]), ("bob", &[1]), ("carol", &[]), ("mia", &[])] {
@@ -176,6 +183,27 @@ async fn a_fenced_cluster_acknowledges_no_write_even_at_a_node_that_was_down() -
 
     succeeds(&[&fence[..], &["--lift"]].concat()).await?;
     ensure!(backend.drain("bob").await? == [1]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lifted_fence_does_not_return_with_the_only_node_that_had_it() -> Result<()> {
+    let mut cluster = small().nodes(3).shards(1).start().await?;
+    let [one, two, three] = [1, 2, 3].map(NodeId);
+    [one, two].into_iter().try_for_each(|node| cluster.kill(node))?;
+    succeeds(&["cluster", "fence", "--admin", &cluster.admin(three)]).await?;
+    cluster.kill(three)?;
+
+    [one, two].into_iter().try_for_each(|node| cluster.launch(node))?;
+    cluster.wait_ready_of(&[one, two]).await?;
+    succeeds(&["cluster", "fence", "--lift", "--admin", &cluster.admin(one)]).await?;
+    cluster.launch(three)?;
+    cluster.wait_ready().await?;
+    wait::until(LIMIT, "node 3 to acknowledge a write", async || {
+        let reply = Backend::of(&cluster, 3).publish("bob", 1, "bob", &[1]).await?;
+        Ok(Seen::when(reply.status.is_success(), || reply.text()))
+    })
+    .await?;
     cluster.finish().await
 }
 
@@ -259,7 +287,9 @@ async fn a_dry_run_refuses_a_user_who_has_too_many_devices_with_those_in_the_clu
             devices.map(|device| format!("{}\n{}\n", line(device, "a"), line(device, "b"))),
         )
     };
-    import(&cluster, &lines(1..=10), &[]).await?;
+    for options in [&["--dry-run"][..], &[]] {
+        import(&cluster, &lines(1..=10), options).await?;
+    }
 
     import(&cluster, &lines(5..=32), &["--dry-run"]).await?;
     for (options, verb) in [(&["--dry-run"][..], "would be imported"), (&[], "imported")] {

@@ -286,7 +286,7 @@ async fn a_backup_is_restored_only_into_a_cluster_that_has_its_version() -> Resu
 
     let mut new = awaiting_restore(small().nodes(1)).await?;
     let (place, admin) = (taken.place(), admins(&new));
-    fails(&restore(&place, &admin), "the backup needs cluster version").await?;
+    fails(&restore(&place, &admin), "the restore needs cluster version").await?;
     new.stop(FIRST).await?;
     new.set_variable(FIRST, VARIABLE, "next")?;
     new.launch(FIRST)?;

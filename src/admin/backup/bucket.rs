@@ -105,9 +105,14 @@ fn configure(
         let invalid = |problem| BucketError::Variable { variable: variable.clone(), problem };
 
         // A secret from a file often ends with a line break, and templates leave variables empty.
-        let mut value = value.trim().to_owned();
+        let mut value = value.trim_start_matches('\u{feff}').trim().to_owned();
         match key {
             _ if value.is_empty() => continue,
+            _ if value.contains(char::is_control)
+                && key != Key::Client(ClientConfigKey::ProxyCaCertificate) =>
+            {
+                return Err(invalid("has a line break or another control character inside"));
+            }
             Key::Endpoint | Key::S3Endpoint => {
                 value = endpoint(&value)
                     .ok_or_else(|| invalid("is no URL such as https://host:port"))?;
@@ -116,10 +121,8 @@ fn configure(
             Key::Region | Key::DefaultRegion if !is_plain(&value) => {
                 return Err(invalid("is no region such as us-east-1"));
             }
-            Key::AccessKeyId | Key::SecretAccessKey | Key::Token
-                if value.contains(char::is_control) =>
-            {
-                return Err(invalid("has a line break or another control character inside"));
+            Key::AccessKeyId | Key::SecretAccessKey | Key::Token if !value.is_ascii() => {
+                return Err(invalid("has a character that is not ASCII, perhaps an invisible one"));
             }
             _ => {}
         }
@@ -128,7 +131,7 @@ fn configure(
 
     let allows_http = builder.get_config_value(&Key::Client(ClientConfigKey::AllowHttp));
     match unencrypted {
-        Some(variable) if allows_http.is_none_or(|value| value == "false") => {
+        Some(variable) if !allows_http.as_deref().is_some_and(is_true) => {
             let problem = "begins with http://; use https://, or set AWS_ALLOW_HTTP=true";
             Err(BucketError::Variable { variable, problem })
         }
@@ -143,6 +146,11 @@ fn endpoint(text: &str) -> Option<String> {
     let has_extras = url.authority().contains('@') || url.query().or(url.fragment()).is_some();
     let is_usable = matches!(url.scheme(), "http" | "https") && url.as_str().parse::<Uri>().is_ok();
     (is_usable && !has_extras).then(|| url.as_str().trim_end_matches('/').to_owned())
+}
+
+/// Reads a switch as the library does.
+fn is_true(value: &str) -> bool {
+    ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str())
 }
 
 fn is_plain(name: &str) -> bool {
@@ -200,7 +208,12 @@ impl HttpService for Connection {
             request = self.signer.add_checksum(request).await?;
         }
 
-        let response = self.http.execute(request).await?;
+        // The library retries such a failure for minutes, and its log does not have the cause.
+        let host = request.uri().authority().map(ToString::to_string);
+        let response = self.http.execute(request).await.inspect_err(|error| {
+            let cause = anyhow::Chain::new(error).last().map(ToString::to_string);
+            tracing::warn!(host, cause, "a request to the bucket has failed");
+        })?;
         if !response.status().is_client_error() {
             return Ok(response);
         }
@@ -239,7 +252,7 @@ mod tests {
     fn variables_work_as_people_set_them() {
         let https = Some("https://storage.example:9000");
         for (variable, value, expected) in [
-            ("AWS_SECRET_ACCESS_KEY", "hunter2\r\n", Some("hunter2")),
+            ("AWS_SECRET_ACCESS_KEY", "\u{feff}hunter2\r\n", Some("hunter2")),
             ("AWS_SESSION_TOKEN", "", None),
             ("AWS_ENDPOINT", "storage.example:9000", https),
             ("AWS_ENDPOINT_URL_S3", "HTTPS://storage.example:9000/\n", https),
@@ -252,6 +265,7 @@ mod tests {
     fn an_unusable_variable_is_named_and_not_quoted() {
         for (variable, value) in [
             ("AWS_ACCESS_KEY_ID", "hunter2\nhunter2"),
+            ("AWS_SESSION_TOKEN", "hunter2\u{200b}"),
             ("AWS_REGION", "hunter2 east"),
             ("AWS_ENDPOINT", "hunter2 storage"),
             ("AWS_ENDPOINT", "https://me:hunter2@storage.example"),

@@ -8,8 +8,9 @@ use oncekey_state_machine::{
     backup::{LaterErasures, device_in, owner_in},
     state::Record,
 };
-use oncekey_types::{InstallationId, UserId};
+use oncekey_types::{BackupId, InstallationId, UserId};
 use oncekey_x3dh::keys::OperatorPublic;
+use sha2::{Digest as _, Sha256};
 
 use crate::backup::{
     devices::CurrentDevices,
@@ -40,6 +41,11 @@ pub struct CorrectedBackup {
     pub next_owners: usize,
     /// The devices of other users that were removed or replaced since.
     pub removals: Vec<DeviceAddress>,
+    /// The number of recorded erasures whose names are not in the backup.
+    pub unknown_names: usize,
+    /// The id under which the cluster knows this restore. It differs from that of the backup if
+    /// devices or later erasures are left out, so that a run with others cannot continue this one.
+    pub(crate) restore_id: BackupId,
     /// The current devices that the backup lacks. They must register again.
     pub missing: Vec<DeviceAddress>,
 }
@@ -83,12 +89,18 @@ impl Changes {
 
             if let Some(devices) = &mut devices
                 && let Some(stored) = device_in(record)
-                && !devices.claim(&stored)
             {
-                removals.push(DeviceAddress { user: stored.user, device: stored.device });
+                let is_current = devices.note_in_backup(&stored);
+                removals.extend(
+                    (!is_current)
+                        .then_some(DeviceAddress { user: stored.user, device: stored.device }),
+                );
             }
         };
         let backup = verify(location, operator, compare).await?;
+
+        let unknown_names = names.len() - erased_users.len();
+        let restore_id = restore_id(backup.manifest.backup, &removals, later_erasures.users());
 
         // The later backup's own record says where the ids of the next owner begin.
         for user in later_erasures.users() {
@@ -107,8 +119,26 @@ impl Changes {
             erasures,
             erased_users,
             next_owners,
+            unknown_names,
+            restore_id,
             removals,
             missing,
         })
     }
+}
+
+fn restore_id<'a>(
+    backup: BackupId,
+    removals: &[DeviceAddress],
+    erased: impl Iterator<Item = &'a UserId>,
+) -> BackupId {
+    let erased = Vec::from_iter(erased);
+    if removals.is_empty() && erased.is_empty() {
+        return backup;
+    }
+
+    let corrections = serde_json::to_vec(&(backup, removals, erased)).unwrap_or_default();
+    let mut id = backup;
+    id.0[8..].copy_from_slice(&Sha256::digest(corrections)[..8]);
+    id
 }

@@ -106,7 +106,7 @@ impl CurrentDevices {
     }
 
     /// Returns whether the backend still has this installation of the backup, and notes that.
-    pub(crate) fn claim(&mut self, stored: &StoredDevice) -> bool {
+    pub(crate) fn note_in_backup(&mut self, stored: &StoredDevice) -> bool {
         let address = (&stored.user, stored.device);
         let Ok(position) = self.0.binary_search_by(|other| other.address().cmp(&address)) else {
             return false;

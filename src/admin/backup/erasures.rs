@@ -20,7 +20,7 @@ use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::{
     backup::{
-        chain::{Chain, ChainError, Link},
+        chain::{Chain, ChainError, StoredBackup},
         location::Location,
         manifest::ManifestError,
         verify::{VerifyError, verify},
@@ -32,6 +32,8 @@ use crate::{
 pub enum LaterErasuresError {
     #[error(transparent)]
     Chain(#[from] ChainError),
+    #[error("{0}")]
+    Chosen(String, #[source] ManifestError),
     #[error("cannot read the backup {0}")]
     Backup(String, #[source] VerifyError),
 }
@@ -60,7 +62,7 @@ impl RecordedErasures {
             // Installation ids begin at 1, so a record with 0 cannot come from a cluster. We refuse
             // it, because it would erase nobody.
             if next_installation == InstallationId(0) {
-                return Err(RecordsError::Malformed { line, example: Erasure::EXAMPLE });
+                return Err(RecordsError::Malformed { line, column: 1, example: Erasure::EXAMPLE });
             }
 
             // If a name was erased several times, the last erasure covers the earlier ones.
@@ -72,51 +74,66 @@ impl RecordedErasures {
     }
 }
 
-/// Reads the erasures in the backups that lie beside the `chosen` one, and are later.
+/// What the later backups of a location say about erasures.
+#[derive(Default)]
+pub struct LaterBackups {
+    pub erasures: LaterErasures,
+    /// The backups that may have more of them, but are damaged.
+    pub damaged: Vec<Location>,
+}
+
+/// Reads the erasures in the backups that lie beside the `chosen` one, and are later. One intact
+/// backup that was taken with a quorum knows all that the earlier ones of its cluster do.
 ///
-/// One intact backup that was taken with a quorum knows all that the earlier ones do. A damaged one
-/// is skipped with a warning, because it is often the reason for choosing an earlier one.
+/// The result takes about 300 bytes for each name that the cluster has ever erased.
 ///
 /// # Errors
 ///
-/// If the store cannot be read.
+/// If the store cannot be read, or `chosen` has no valid manifest.
 pub async fn later_erasures(
     chosen: &Location,
     operator: &OperatorPublic,
-) -> Result<LaterErasures, LaterErasuresError> {
-    let mut erasures = LaterErasures::default();
-    // The caller reports a bad manifest when it verifies the backup.
-    let manifest = match chosen.read_manifest(operator).await {
-        Err(ManifestError::Store(error)) => {
-            return Err(ChainError::Store(chosen.to_string(), error).into());
-        }
-        Err(_) => return Ok(erasures),
-        Ok(manifest) => manifest,
-    };
-    let Some(root) = chosen.parent().map_err(ChainError::from)? else { return Ok(erasures) };
+) -> Result<LaterBackups, LaterErasuresError> {
+    let mut later = LaterBackups::default();
+    let manifest = chosen.read_manifest(operator).await;
+    let manifest =
+        manifest.map_err(|error| LaterErasuresError::Chosen(chosen.to_string(), error))?;
+    let Some(root) = chosen.parent().map_err(ChainError::from)? else { return Ok(later) };
 
     let chain = Chain::read(&root, operator).await?;
-    for (folder, error) in &chain.others {
-        if !matches!(error, ManifestError::Missing) && folder.folder_name() > chosen.folder_name() {
-            tracing::warn!(%error, "the erasures that only {folder} has are unknown");
+    let mut known_clusters = Vec::new();
+    let mut known_until = root.folder_at(manifest.taken_ms);
+    for StoredBackup { location, manifest } in chain.later_than(&manifest) {
+        if known_clusters.contains(&&manifest.cluster_id) {
+            continue;
         }
-    }
 
-    for Link { location, manifest } in chain.later_than(&manifest) {
         let mut found = LaterErasures::default();
-        match verify(&location, operator, |record| found.add(record)).await {
-            Ok(_) => erasures.merge(found),
+        match verify(location, operator, |record| found.add(record)).await {
+            Ok(_) => later.erasures.merge(found),
             Err(error) if error.is_damage() => {
-                tracing::warn!(%error, "the erasures that only {location} has are unknown");
+                later.damaged.push(location.clone());
                 continue;
             }
             Err(error) => return Err(LaterErasuresError::Backup(location.to_string(), error)),
         }
         if !manifest.without_quorum {
-            break;
+            if known_clusters.is_empty() {
+                known_until = location.clone();
+            }
+            known_clusters.push(&manifest.cluster_id);
         }
     }
-    Ok(erasures)
+
+    // Only its name says how old a folder with a bad manifest is.
+    for (folder, error) in &chain.others {
+        if !matches!(error, ManifestError::Missing)
+            && folder.folder_name() > known_until.folder_name()
+        {
+            later.damaged.push(folder.clone());
+        }
+    }
+    Ok(later)
 }
 
 #[cfg(test)]

@@ -213,22 +213,15 @@ impl Location {
     /// Removes the backup in this location. The manifest is deleted last. If the removal is
     /// interrupted, the folder therefore still counts as a backup, and the next pruning removes the
     /// rest.
-    pub(crate) async fn remove(&self) -> Result<(), object_store::Error> {
-        let manifest = self.root.clone().join(MANIFEST);
-        let files: Vec<_> = self.store.list(Some(&self.root)).try_collect().await?;
-        for file in files.iter().filter(|file| file.location != manifest) {
-            self.delete(&file.location).await?;
-        }
-        self.delete(&manifest).await
+    pub(crate) async fn remove(&self) -> Result<(), LocationError> {
+        self.remove_files().await?;
+        Ok(self.delete(&self.root.clone().join(MANIFEST)).await?)
     }
 
     /// Removes a backup that has failed, with its half-written files.
     pub(crate) async fn discard(&self) -> Result<(), LocationError> {
         self.delete(&self.root.clone().join(MANIFEST)).await?;
-        if self.dir.as_ref().is_none_or(|dir| dir.exists()) {
-            self.remove_files().await?;
-        }
-        Ok(())
+        self.remove_files().await.map(drop)
     }
 
     /// Deletes a file, which a retry or another job may have done already.
@@ -263,7 +256,11 @@ impl Location {
         // The store does not list the half-written files in a local folder.
         if let Some(dir) = &self.dir {
             let failed = |source| LocationError::Folder { dir: dir.clone(), source };
-            return remove_local_files(dir).map_err(failed);
+            return match remove_local_files(dir) {
+                // The backup has written nothing, or another job removes it too.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+                removed => removed.map_err(failed),
+            };
         }
 
         let mut files: Vec<_> = self.store.list(Some(&self.root)).try_collect().await?;
@@ -308,6 +305,10 @@ impl Location {
         &self,
         operator: &OperatorPublic,
     ) -> Result<Manifest, ManifestError> {
+        Manifest::decode(&self.manifest_bytes().await?, operator)
+    }
+
+    pub(crate) async fn manifest_bytes(&self) -> Result<Bytes, ManifestError> {
         let path = self.root.clone().join(MANIFEST);
         let found = match self.store.get(&path).await {
             Err(object_store::Error::NotFound { .. }) => return Err(ManifestError::Missing),
@@ -316,7 +317,7 @@ impl Location {
         if found.meta.size > MANIFEST_MAX_BYTES {
             return Err(ManifestError::TooLarge);
         }
-        Manifest::decode(&found.bytes().await?, operator)
+        Ok(found.bytes().await?)
     }
 }
 
@@ -391,7 +392,8 @@ fn remove_local_files(dir: &std::path::Path) -> io::Result<bool> {
 /// The path in `text`, if it is a folder.
 fn folder_of(text: &str) -> Option<PathBuf> {
     let path = text.strip_prefix("file://").unwrap_or(text);
-    (!path.is_empty() && !path.contains("://")).then(|| PathBuf::from(path))
+    (!path.is_empty() && !path.contains("://") && !path.starts_with("s3:"))
+        .then(|| PathBuf::from(path))
 }
 
 #[cfg(test)]
@@ -453,7 +455,7 @@ mod tests {
     fn a_location_is_a_folder_or_a_bucket() {
         assert_eq!(folder_of("/var/backups"), Some("/var/backups".into()));
         assert_eq!(folder_of("file:///var/backups"), Some("/var/backups".into()));
-        assert_eq!(folder_of("s3://bucket/x"), None);
+        assert_eq!([folder_of("s3://bucket/x"), folder_of("s3:/bucket/x")], [None, None]);
         assert!(matches!(Location::open("ftp://x"), Err(LocationError::Unknown(_))));
         assert!(matches!(Location::open("s3://"), Err(LocationError::Unknown(_))));
         assert!(matches!(Location::open(""), Err(LocationError::Unknown(_))));

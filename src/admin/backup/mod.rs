@@ -38,7 +38,7 @@ pub use bucket::BucketError;
 pub use chain::{ChainError, newest};
 pub use changes::{Changes, CorrectedBackup};
 pub use devices::CurrentDevices;
-pub use erasures::{LaterErasuresError, RecordedErasures, later_erasures};
+pub use erasures::{LaterBackups, LaterErasuresError, RecordedErasures, later_erasures};
 pub use export::{ExportError, Exported, export};
 pub use frames::StreamError;
 pub use location::{Location, LocationError};

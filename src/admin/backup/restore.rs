@@ -40,12 +40,11 @@ pub enum RestoreError {
          because the names may have new owners by now: see \"After a restore\" in docs/operate/erasure.md"
     )]
     TooLateToErase,
-    /// An earlier run has finished the restore with devices that should be left out.
     #[error(
-        "the cluster is already serving, and was restored with devices that this list lacks; they are not \
-         removed, because their ids may have new owners by now: have your backend remove them"
+        "the cluster is not new: it has had writes, or a restore of another backup or with other --devices or \
+         later erasures; start new nodes with cluster.starts_from = \"backup\""
     )]
-    TooLateToRemove,
+    NotNew,
     #[error(transparent)]
     Admin(#[from] AdminError),
 }
@@ -61,8 +60,8 @@ pub enum RestoreError {
 /// - [`RestoreError::Clock`] or [`RestoreError::ImplausibleEpoch`] if there is no epoch that is
 ///   safe to sign.
 /// - [`RestoreError::Backup`] if a file is unreadable, or has changed since it was verified.
-/// - [`RestoreError::TooLateToErase`] or [`RestoreError::TooLateToRemove`] if an earlier run has
-///   finished without some of the corrections.
+/// - [`RestoreError::NotNew`] if the cluster is in use, or has begun another restore.
+/// - [`RestoreError::TooLateToErase`] if an earlier run has finished without some of the erasures.
 /// - [`RestoreError::Admin`] if the cluster refuses or does not answer. Calling again continues the
 ///   restore.
 pub async fn restore(
@@ -82,14 +81,15 @@ pub async fn restore(
         return Err(RestoreError::Clock { now, taken: manifest.taken_ms });
     }
 
-    let backup = manifest.backup;
+    let backup = corrected.restore_id;
     let needed = if removals.is_empty() { ClusterVersion::FIRST } else { ClusterVersion::SECOND };
     let cluster_version = manifest.cluster_version.max(needed);
 
     // First ask whether an interrupted restore has already chosen an epoch. A request with
     // `Epoch::FIRST` and no signature is only such an inquiry.
     let inquiry = Restore { backup, cluster_version, epoch: Epoch::FIRST, signature: None };
-    let begun: Restored = admin.post(path::RESTORE, &inquiry).await?;
+    let begun = admin.post(path::RESTORE, &inquiry).await;
+    let begun: Restored = begun.map_err(|error| if_not_new(error, RestoreError::NotNew))?;
     let epoch = choose_epoch(begun.epoch, earliest, now)?;
 
     // Begin the restore in that epoch, or resume it.
@@ -120,12 +120,11 @@ pub async fn restore(
     for part in erasures.chunks(Erasures::MAX) {
         let part = Erasures { erasures: part.to_vec() };
         let sent = admin.send(&path::restore_erasures(backup, epoch), &part).await;
-        sent.map_err(|error| if_too_late(error, RestoreError::TooLateToErase))?;
+        sent.map_err(|error| if_not_new(error, RestoreError::TooLateToErase))?;
     }
     for part in removals.chunks(Erasures::MAX) {
         let part = Removals { removals: part.to_vec() };
-        let sent = admin.send(&path::restore_removals(backup, epoch), &part).await;
-        sent.map_err(|error| if_too_late(error, RestoreError::TooLateToRemove))?;
+        admin.send(&path::restore_removals(backup, epoch), &part).await?;
     }
 
     // End the restore, so that the cluster begins to serve.
@@ -133,9 +132,9 @@ pub async fn restore(
     Ok(admin.post(&end, &serde_json::json!({})).await?)
 }
 
-fn if_too_late(error: AdminError, too_late: RestoreError) -> RestoreError {
+fn if_not_new(error: AdminError, explained: RestoreError) -> RestoreError {
     match error {
-        AdminError::Refused { problem, .. } if problem.code == Code::ClusterNotNew => too_late,
+        AdminError::Refused { problem, .. } if problem.code == Code::ClusterNotNew => explained,
         error => error.into(),
     }
 }

@@ -5,8 +5,8 @@ use oncekey_types::BackupId;
 use oncekey_x3dh::keys::OperatorPublic;
 
 use crate::backup::{
-    chain::{Chain, ChainError, Link},
-    location::Location,
+    chain::{Chain, ChainError, StoredBackup},
+    location::{Location, LocationError},
     verify::{VerifyError, verify},
 };
 
@@ -17,14 +17,14 @@ pub enum PruneError {
     #[error("cannot check that a good backup would be left")]
     Verify(#[source] VerifyError),
     #[error("cannot remove {0}")]
-    Remove(String, #[source] object_store::Error),
+    Remove(String, #[source] LocationError),
 }
 
 /// Removes the oldest backups in the folders of `root` until `keep` are left, and calls `removed`
 /// for each.
 ///
 /// A backup counts only if its folder has not been renamed, and it is complete, is signed by
-/// `operator`, and is from `cluster` or from an earlier epoch. The newest good backup stays in any
+/// `operator`, and is from `cluster` or an ancestor. The newest good backup stays in any
 /// case, with all after it. Finding that one means reading it, unless it is known to be `good`.
 ///
 /// # Errors
@@ -38,31 +38,29 @@ pub async fn prune(
     good: Option<BackupId>,
     mut removed: impl FnMut(&Location),
 ) -> Result<(), PruneError> {
-    let mut backups = Chain::read(root, operator).await?.backups;
-    backups.retain(|Link { manifest, .. }| {
-        manifest.cluster_id == cluster.cluster_id || manifest.epoch < cluster.epoch
-    });
+    let backups = Chain::read(root, operator).await?.of_lineage(cluster);
 
     let mut surplus = backups.len().saturating_sub(keep);
     if surplus > 0 {
         surplus = surplus.min(newest_good(&backups, operator, good).await?.unwrap_or(surplus));
     }
 
-    for Link { location, .. } in &backups[..surplus] {
+    for StoredBackup { location, .. } in &backups[..surplus] {
         location.remove().await.map_err(|error| PruneError::Remove(location.to_string(), error))?;
         removed(location);
     }
     Ok(())
 }
 
-/// The position of the newest backup that is intact and was taken with a quorum.
+/// The position of the newest intact backup, where those that were taken with a quorum come first.
 async fn newest_good(
-    backups: &[Link],
+    backups: &[StoredBackup],
     operator: &OperatorPublic,
     good: Option<BackupId>,
 ) -> Result<Option<usize>, PruneError> {
-    let with_quorum = backups.iter().enumerate().filter(|(_, link)| !link.manifest.without_quorum);
-    for (position, Link { location, manifest }) in with_quorum.rev() {
+    let mut candidates = Vec::from_iter(backups.iter().enumerate().rev());
+    candidates.sort_by_key(|(_, stored)| stored.manifest.without_quorum);
+    for (position, StoredBackup { location, manifest }) in candidates {
         if good == Some(manifest.backup) {
             return Ok(Some(position));
         }

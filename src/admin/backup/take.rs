@@ -100,7 +100,7 @@ impl NextBackup {
         }
 
         let chain = Chain::read(root, operator).await?;
-        chain.admit(&cluster)?;
+        chain.admit(&cluster).await?;
         let taken_ms = cluster.time.unwrap_or(now);
         Ok(Self {
             cluster,

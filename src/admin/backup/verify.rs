@@ -160,17 +160,18 @@ async fn verify_file(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::sync::Arc;
+    use std::{collections::BTreeSet, sync::Arc};
 
     use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
     use oncekey_state_machine::{
-        BackupTotals, apply,
+        BackupTotals, Kind, apply,
         command::{Batch, Command, Policy, PublishKeys},
+        hash_in,
         snapshot::Writer,
         state::MemoryState,
     };
     use oncekey_types::{DeviceId, HashRange, LogIndex, TimestampMs};
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
@@ -231,7 +232,8 @@ pub(crate) mod tests {
     }
 
     pub(crate) async fn write(location: &Location, manifest: Manifest, users: u64) {
-        write_state(location, manifest, &state(users, |_| {}), &HALVES).await;
+        let state = state(users, |_| {});
+        write_files(location, manifest, &HALVES, |_| state.clone()).await;
     }
 
     async fn verify(
@@ -241,20 +243,21 @@ pub(crate) mod tests {
         super::verify(location, operator, |_| {}).await
     }
 
-    async fn write_state(
+    async fn write_files(
         location: &Location,
         mut manifest: Manifest,
-        state: &MemoryState,
         ranges: &[HashRange],
+        mut state_with: impl FnMut(HashRange) -> MemoryState,
     ) {
         manifest.files.clear();
         manifest.totals = BackupTotals::default();
         for &hashes in ranges {
             let name = format!("users-{:08x}.backup", hashes.start);
+            let state = state_with(hashes);
             let mut writer = Writer::packed_backup(hashes, None);
             let mut frames = Frames::new(hashes);
             let mut to = location.writer(&name);
-            while let Some(chunk) = writer.next_chunk(state).unwrap() {
+            while let Some(chunk) = writer.next_chunk(&state).unwrap() {
                 frames.push(&u32::try_from(chunk.len()).unwrap().to_be_bytes());
                 frames.push(&chunk);
                 to.put(frames.next().unwrap().unwrap().0).await.unwrap();
@@ -282,8 +285,28 @@ pub(crate) mod tests {
             randomize(publish, &mut rng);
         };
         let state = state(users.parse().unwrap(), edit);
-        write_state(&Location::create(&place).unwrap(), manifest(), &state, &[HashRange::ALL])
-            .await;
+
+        // Only the used keys of one file are in memory at a time.
+        let used_keys = std::env::var("USED_KEYS").map_or(0, |count| count.parse().unwrap());
+        let with_used_keys = |hashes: HashRange| {
+            let is_here =
+                |(key, _): &(&[u8], &[u8])| hash_in(key).is_none_or(|user| hashes.contains(user));
+            let records =
+                state.records().filter(is_here).map(|(key, value)| (key.to_vec(), value.to_vec()));
+            let mut records = Vec::from_iter(records);
+
+            let keys = records.iter().filter(|(key, _)| Kind::of(key) == Some(Kind::UsedKey));
+            let accounts = BTreeSet::from_iter(keys.map(|(key, _)| key[..key.len() - 6].to_vec()));
+            for account in accounts {
+                let used = |_| ([&account[..], &rng.random::<[u8; 6]>()].concat(), Vec::new());
+                records.extend((0..used_keys).map(used));
+            }
+            records.into_iter().collect()
+        };
+        let width = HashRange::ALL.end / 64;
+        let ranges =
+            Vec::from_iter((0..64).map(|n| HashRange { start: n * width, end: (n + 1) * width }));
+        write_files(&Location::create(&place).unwrap(), manifest(), &ranges, with_used_keys).await;
     }
 
     #[tokio::test]

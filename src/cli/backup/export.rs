@@ -4,11 +4,12 @@ use std::io::{self, BufWriter};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use oncekey_admin::backup::{self, Changes, ExportError, Exported, Location};
+use oncekey_admin::backup::{self, ExportError, Exported, Location};
 use oncekey_cli::{logging, output};
 use oncekey_server::config::LogFormat;
 use oncekey_types::plural;
 
+use super::erasures::{Records, UndoArgument};
 use super::view::{LOG_FILTER, description, with_progress};
 use crate::credentials::{OperatorKeyArgument, OperatorKeyFile};
 
@@ -33,6 +34,8 @@ pub(crate) struct Arguments {
     operator: OperatorKeyArgument,
     #[command(flatten)]
     key: OperatorKeyFile,
+    #[command(flatten)]
+    undo: UndoArgument,
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
@@ -40,12 +43,15 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let operator = arguments.operator.or_from(&arguments.key)?;
     let location = backup::newest(Location::open(&arguments.from)?, &operator).await?;
 
-    let reading = backup::later_erasures(&location, &operator);
-    let later = with_progress("reading later backups", &location, reading).await;
-    let later_erasures = later.context("cannot look for erasures in later backups")?;
-    let verifying = Changes { later_erasures, ..Changes::default() }.correct(&location, &operator);
-    let corrected = with_progress("verifying", &location, verifying).await?;
+    let changes = arguments.undo.later_erasures(&location, &operator, Records::Missing).await?;
+    let corrected =
+        with_progress("verifying", &location, changes.correct(&location, &operator)).await;
+    let corrected = corrected.with_context(|| location.to_string())?;
     output::warn(description(&corrected.backup.manifest, &location));
+    if !corrected.erased_users.is_empty() {
+        let users = plural(corrected.erased_users.len(), "user");
+        output::warn(format_args!("leaving out {users} whom a later backup has as erased"));
+    }
 
     let exporting = backup::export(&corrected, BufWriter::with_capacity(1 << 16, io::stdout()));
     let Exported { users, devices } = match with_progress("exporting", &location, exporting).await {

@@ -1,5 +1,6 @@
 //! `oncekey backup`, `oncekey restore` and `oncekey export`.
 
+mod erasures;
 pub(crate) mod export;
 pub(crate) mod restore;
 mod view;
@@ -112,7 +113,8 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             let operator_key = operator.or_from(key)?;
             let location = backup::newest(Location::open(location)?, &operator_key).await?;
             let verifying = backup::verify(&location, &operator_key, |_| {});
-            let verified = with_progress("verifying", &location, verifying).await?;
+            let verified = with_progress("verifying", &location, verifying).await;
+            let verified = verified.with_context(|| location.to_string())?;
             output::line(description(&verified.manifest, &location));
             output::line("the backup is complete and signed with this key");
         }

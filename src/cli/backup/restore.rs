@@ -14,6 +14,7 @@ use oncekey_admin::backup::{
 use oncekey_cli::{logging, output};
 use oncekey_server::config::LogFormat;
 
+use super::erasures::{Records, UndoArgument};
 use super::view::{LOG_FILTER, description, now, progress, with_progress};
 use crate::credentials::{Nodes, OperatorKeyFile};
 
@@ -22,7 +23,7 @@ use crate::credentials::{Nodes, OperatorKeyFile};
 /// First stop all nodes of the old cluster. Start the new nodes with `starts_from = "backup"` in
 /// the `[cluster]` section, so that they serve no clients before the restore, and run
 /// `oncekey cluster init`. If you change `cluster.name`, nodes and operators need new certificates
-/// (`oncekey certs`). To resume an interrupted restore, run the command again.
+/// (`oncekey certs`). To resume an interrupted restore, run it again with the same files.
 ///
 /// The restored cluster starts a new epoch with empty pools, which devices refill when they next
 /// connect. A pool's first upload may have keys that the old cluster has handed out, so its keys
@@ -60,10 +61,8 @@ pub(crate) struct Arguments {
     /// this file, devices that were removed after the backup was taken come back.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     devices: Option<PathBuf>,
-    /// Bring back the users who are erased only in later backups, for example by an attacker. Those
-    /// in --erasures are still erased.
-    #[arg(long)]
-    undo_later_erasures: bool,
+    #[command(flatten)]
+    undo: UndoArgument,
     /// Restore without asking for confirmation.
     #[arg(long)]
     yes: bool,
@@ -79,27 +78,25 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let key = arguments.key.open()?;
     let erasures = arguments.erasures.as_deref().map(|path| read(path, RecordedErasures::read));
     let devices = arguments.devices.as_deref().map(|path| read(path, CurrentDevices::read));
-    let mut changes = Changes {
-        recorded_erasures: erasures.transpose()?.unwrap_or_default(),
-        devices: devices.transpose()?,
-        ..Changes::default()
-    };
+    let (erasures, devices) = (erasures.transpose()?, devices.transpose()?);
     let location = backup::newest(Location::open(&arguments.from)?, key.public()).await?;
     let admin = arguments.nodes.open()?;
 
-    if !arguments.undo_later_erasures {
-        let reading = backup::later_erasures(&location, key.public());
-        let later = with_progress("reading later backups", &location, reading).await;
-        changes.later_erasures = later.context(
-            "cannot look for erasures in later backups; --undo-later-erasures restores without them",
-        )?;
-    }
+    let records = if erasures.is_some() { Records::Given } else { Records::Missing };
+    let later = arguments.undo.later_erasures(&location, key.public(), records).await?;
+    let changes = Changes { recorded_erasures: erasures.unwrap_or_default(), devices, ..later };
 
     // Show the operator what will be restored, before anything is written.
     let verifying = changes.correct(&location, key.public());
-    let corrected = with_progress("verifying", &location, verifying).await?;
+    let corrected = with_progress("verifying", &location, verifying).await;
+    let corrected = corrected.with_context(|| location.to_string())?;
     output::line(description(&corrected.backup.manifest, &location));
     show_corrections(arguments, &corrected);
+    let devices = corrected.backup.manifest.totals.devices;
+    ensure!(
+        devices == 0 || corrected.removals.len() as u64 != devices,
+        "--devices has none of the backup's devices; check that its names and keys are as they were published"
+    );
     if !arguments.yes {
         confirm()?;
     }
@@ -144,16 +141,18 @@ fn read<T>(path: &Path, parse: impl Fn(BufReader<File>) -> Result<T, RecordsErro
 
 /// Prints what the restore leaves out, while the operator can still cancel.
 fn show_corrections(arguments: &Arguments, corrected: &CorrectedBackup) {
-    let CorrectedBackup { erased_users, next_owners, removals, missing, .. } = corrected;
+    let CorrectedBackup { erased_users, next_owners, unknown_names, removals, missing, .. } =
+        corrected;
 
     if arguments.erasures.is_some() || !erased_users.is_empty() {
         output::line(format_args!(
-            "users to erase again: {}; users who registered an erased name later, and are kept: {next_owners}",
+            "users to erase again: {}; users who registered an erased name later, and are kept: {next_owners}; \
+             erased names that the backup lacks: {unknown_names}",
             erased_users.len()
         ));
     }
     if arguments.erasures.is_none() {
-        let backup = if arguments.undo_later_erasures { "this" } else { "the newest" };
+        let backup = if arguments.undo.undo_later_erasures { "this" } else { "the newest" };
         output::line(format_args!(
             "warning: without --erasures, users who were erased since {backup} backup come back"
         ));
@@ -161,8 +160,9 @@ fn show_corrections(arguments: &Arguments, corrected: &CorrectedBackup) {
 
     if arguments.devices.is_some() {
         output::line(format_args!(
-            "devices to leave out: {}; devices that must register again: {}",
+            "devices to leave out: {} of {}; devices that must register again: {}",
             removals.len(),
+            corrected.backup.manifest.totals.devices,
             missing.len()
         ));
     } else {

@@ -69,14 +69,15 @@ pub(super) fn description(manifest: &Manifest, location: &Location) -> String {
         age(now().since(*taken_ms).as_secs()),
         amount(totals)
     );
-    if *without_quorum { format!("{text}\n{}", warning_without_quorum(totals)) } else { text }
+    let warning = "\nit was taken without a quorum and may lack the last writes before the loss";
+    format!("{text}\n{}{}", newest_key(totals), if *without_quorum { warning } else { "" })
 }
 
-fn warning_without_quorum(totals: &BackupTotals) -> String {
-    let warning = "it was taken without a quorum and may lack the last writes before the loss";
+/// Of two backups, the one with the later key is more recent.
+fn newest_key(totals: &BackupTotals) -> String {
     match totals.newest_signed_prekey_ms {
-        TimestampMs(0) => format!("{warning}; it has no signed prekey that shows how old it is"),
-        newest => format!("{warning}; its newest key was uploaded at {}", date(newest)),
+        TimestampMs(0) => "it has no device that shows how recent it is".to_owned(),
+        newest => format!("its newest device or signed prekey came at {}", date(newest)),
     }
 }
 
@@ -132,9 +133,9 @@ mod tests {
     #[test]
     fn a_backup_without_keys_is_not_dated_to_1970() {
         let empty = BackupTotals::default();
-        assert!(!warning_without_quorum(&empty).contains("1970"));
+        assert!(!newest_key(&empty).contains("1970"));
         let totals =
             BackupTotals { newest_signed_prekey_ms: TimestampMs(1_790_000_000_000), ..empty };
-        assert!(warning_without_quorum(&totals).ends_with("at 2026-09-21 14:13:20 UTC"));
+        assert!(newest_key(&totals).ends_with("at 2026-09-21 14:13:20 UTC"));
     }
 }

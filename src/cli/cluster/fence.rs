@@ -29,9 +29,13 @@ pub(super) async fn run(
         output::line(format_args!("{subject} acknowledge writes again"));
     }
 
-    let advice = if fence.fenced { "; if it runs, stop it or list it in --admin" } else { "" };
+    let warning = if fence.fenced {
+        "has not confirmed the fence; if it runs, stop it or list it in --admin"
+    } else {
+        "has not confirmed that the fence is lifted; it follows when it reaches another node"
+    };
     for node in unconfirmed {
-        output::warn(format_args!("warning: node {node} has not confirmed that{advice}"));
+        output::warn(format_args!("warning: node {node} {warning}"));
     }
     Ok(())
 }

@@ -259,7 +259,8 @@ pub fn import_refusal(refusal: Refusal) -> Problem {
             at(Code::ImportConflict, "/authentication_key", detail)
         }
         Refusal::UnknownDevice { .. } => {
-            let detail = "the device has no signed prekey; leave the device out";
+            let detail = "the device has no signed prekey; leave it out if it is libsignal's, and \
+                          otherwise run `oncekey cluster finalize` first";
             at(Code::InvalidBody, "/signed_prekey", detail)
         }
         Refusal::EpochMismatch { current, .. } => {

@@ -12,8 +12,8 @@
 //! [`Changes`](state::Changes) that the caller must commit atomically. A node calls [`apply_next`],
 //! which does the same but keeps an index in memory between entries. [`query::answer`] serves
 //! reads. [`snapshot`] encodes a whole state, or the part of it that belongs in a backup,
-//! [`backup`] reads the latter, and [`codec`] encodes entries. [`split`] explains how users move to another shard, and a
-//! [`Checksum`] shows whether replicas are intact and equal.
+//! [`backup`] reads the latter, and [`codec`] encodes entries. [`split`] explains how users move to
+//! another shard, and a [`Checksum`] shows whether replicas are intact and equal.
 //!
 //! The state is a map from bytes to bytes, behind [`StateRead`](state::StateRead). `record/mod.rs`
 //! lists its records, and `apply/mod.rs` lists the rules that commands follow.
@@ -100,7 +100,7 @@ mod version;
 
 pub use apply::{
     Applied, BundleMode, IdempotencyIndex, SignedPreKeyAge, apply, apply_next,
-    import::{Footprint, Rehearsal},
+    import::{DryRunAccount, Footprint},
 };
 pub use backup_size::file_start;
 pub use checksum::{Checksum, VerifiedScan};

@@ -9,9 +9,9 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::apply::dry_run::DryRun;
+pub use crate::apply::{dry_run::DryRun, import::RegisteredDevice};
 use crate::{
-    ApplyFault,
+    ApplyFault, ClusterVersion,
     apply::{dry_run, inspect, pool_summary, tlog},
     command::Fetch,
     inspection::{Inspect, Inspection},
@@ -57,6 +57,9 @@ pub enum Query {
     AccessKey { user: UserId },
     /// Everything that decides what a fetch of a user would get. It changes nothing.
     Inspect(Box<Inspect>),
+    /// The same as `DryRun`, by the rules of at least this cluster version, which an idle shard may
+    /// not have heard of. It needs [`ClusterVersion::SECOND`].
+    DryRunUnder(Box<DryRun>, ClusterVersion),
 }
 
 /// What a [`Query::Summary`] lists besides the counts.
@@ -87,7 +90,7 @@ impl Query {
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
-            Self::DryRun(dry_run) => Some(&dry_run.publish.user),
+            Self::DryRun(dry_run) | Self::DryRunUnder(dry_run, _) => Some(&dry_run.publish.user),
             Self::Inspect(inspect) => Some(&inspect.user),
             Self::Tlog(..) | Self::Meta(_) => None,
         }
@@ -134,6 +137,8 @@ pub enum QueryResult {
     DryRun(Outcome),
     AccessKey(Option<AccessKeyHash>),
     Inspection(Box<Inspection>),
+    /// The outcome, and the devices that the user has without the publish.
+    DryRunUnder(Outcome, Vec<RegisteredDevice>),
 }
 
 /// Answers `query` from `state`.
@@ -161,7 +166,15 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
         Query::AccessKey { user } => QueryResult::AccessKey(
             read(state, &AccountRecordKey(user))?.and_then(|account| account.access_key_hash()),
         ),
-        Query::DryRun(request) => QueryResult::DryRun(dry_run::outcome(state, request)?),
+        Query::DryRun(request) => {
+            QueryResult::DryRun(dry_run::outcome(state, request, ClusterVersion::FIRST)?)
+        }
+        Query::DryRunUnder(request, version) => {
+            let account =
+                read(state, &AccountRecordKey(&request.publish.user))?.unwrap_or_default();
+            let registered = account.devices.iter().map(RegisteredDevice::of).collect();
+            QueryResult::DryRunUnder(dry_run::outcome(state, request, *version)?, registered)
+        }
         Query::Inspect(request) => {
             QueryResult::Inspection(inspect::inspect(state, request)?.into())
         }

@@ -62,6 +62,8 @@ pub(super) enum Fault {
     Replace,
     /// The voting regions get another order, so that all leaders move
     Regions,
+    /// The cluster is fenced while a node is paused, and the fence is lifted again
+    Fence,
 }
 
 impl Fault {

@@ -7,13 +7,13 @@
 use std::{
     fs,
     path::Path,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
 use oncekey_admin::http::Http;
-use oncekey_api::{cluster::Arm, path};
+use oncekey_api::{backup::Fence, cluster::Arm, path};
 use oncekey_local::{
     Engine,
     wait::{self, Seen},
@@ -179,6 +179,7 @@ impl Round<'_> {
             Fault::DiskFull => self.fill_disk().await?,
             Fault::Clock => is_injected = self.move_clocks()?,
             Fault::Regions => self.reorder_regions().await?,
+            Fault::Fence => self.fence().await?,
             Fault::OldState => {
                 let node = self.any_node()?;
                 let state = self.hosts.disk_of(node)?.data_dir().join("state");
@@ -227,6 +228,28 @@ impl Round<'_> {
         let is_reached = self.die_at(node, point, count).await?;
         self.pause(0, 500).await;
         Ok(is_reached)
+    }
+
+    /// No node may acknowledge a write during a fence, not even one that has just missed it.
+    async fn fence(&mut self) -> Result<()> {
+        let paused = self.any_node_or_leader().await?;
+        let other = self.cluster.running().into_iter().find(|node| *node != paused);
+        let url = self.cluster.admin(other.context("no other node runs")?) + path::CLUSTER_FENCE;
+        let http = Http::with_timeout(READY_LIMIT);
+        let set = async |fenced| http.json(Method::POST, &url, &[], &Fence { fenced }).await;
+
+        self.cluster.pause(paused)?;
+        set(true).await?.expect_success()?;
+        self.cluster.resume(paused)?;
+
+        for node in [paused].into_iter().chain(self.cluster.running()) {
+            let now = UNIX_EPOCH.elapsed()?.as_millis();
+            let removal =
+                format!("{}/v1/users/nobody/devices/1?time={now}", self.cluster.admin(node));
+            let reply = http.request(Method::DELETE, &removal).await?;
+            ensure!(reply.status.is_server_error(), "fenced node {node} answers {}", reply.status);
+        }
+        set(false).await?.expect_success()
     }
 
     async fn kill_voter_mid_vote(&mut self) -> Result<bool> {

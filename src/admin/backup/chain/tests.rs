@@ -59,10 +59,11 @@ impl Month {
 
     async fn put(&self, day: u8, cluster: &Plan) {
         let chain = self.chain().await;
-        chain.admit(cluster).unwrap();
+        chain.admit(cluster).await.unwrap();
         let number = Some(chain.next_number());
         let after_ms = chain.latest_unnumbered();
-        let manifest = Manifest { number, after_ms, ..Self::manifest(day, cluster) };
+        let backup = BackupId::new(cluster.restored_from.map_or(1, BackupId::lineage), day.into());
+        let manifest = Manifest { backup, number, after_ms, ..Self::manifest(day, cluster) };
         write(&self.root.folder(&on(day)), manifest, 1).await;
     }
 
@@ -114,7 +115,8 @@ async fn backups_are_in_the_order_in_which_they_were_taken_whatever_the_clocks_s
 async fn only_the_cluster_of_a_location_and_its_replacement_may_add_to_it() {
     let month = Month::new();
     month.put(1, &original()).await;
-    let refusal = async |cluster| month.chain().await.admit(&cluster).unwrap_err().to_string();
+    let refusal =
+        async |cluster| month.chain().await.admit(&cluster).await.unwrap_err().to_string();
     assert!(refusal(cluster(2, 0, None)).await.contains("was not restored from them"));
     assert!(refusal(cluster(2, 10, Some(9))).await.contains("was not restored from them"));
 
@@ -138,13 +140,32 @@ async fn an_empty_cluster_that_release_0_1_has_saved_does_not_pass_for_the_newes
 }
 
 #[tokio::test]
+async fn the_backups_of_an_unrelated_cluster_are_neither_pruned_nor_taken_for_earlier_ones() {
+    let month = Month::new();
+    let restored = cluster(2, 10, Some(1));
+    month.put(2, &restored).await;
+    month.put_released(1, &cluster(7, 0, None)).await;
+    month.put(3, &restored).await;
+    assert_eq!(month.prune(&restored, 1).await, [1, 3]);
+
+    let chain = month.chain().await;
+    assert_eq!(chain.later_than(&chain.backups[0].manifest).count(), 0);
+}
+
+#[tokio::test]
 async fn no_older_backup_is_taken_in_place_of_one_with_a_bad_manifest() {
     let month = Month::new();
     let forge = async |day| {
-        let (_, bytes) = manifest().encode(&OperatorKeyPair::from_seed(&[2; 32])).unwrap();
+        let (_, bytes) = Month::manifest(day, &original())
+            .encode(&OperatorKeyPair::from_seed(&[2; 32]))
+            .unwrap();
         month.root.folder(&on(day)).write_manifest(bytes).await.unwrap();
     };
     forge(1).await;
+    assert!(matches!(
+        month.chain().await.admit(&cluster(2, 0, None)).await,
+        Err(ChainError::Unknown(_))
+    ));
     month.put(2, &original()).await;
     fs::create_dir(month.dir.path().join(on(3))).unwrap();
     fs::create_dir(month.dir.path().join("set-aside")).unwrap();

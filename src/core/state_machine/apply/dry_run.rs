@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Bounds, BundleMode, IdempotencyIndex, Machine, overlay::Overlay};
 use crate::{
-    ApplyFault,
+    ApplyFault, ClusterVersion,
     command::{Command, Policy, PublishKeys},
     outcome::Outcome,
     record::{idempotency::IdempotencyRecord, meta::MetaKey},
@@ -24,10 +24,15 @@ pub struct DryRun {
     pub publish: PublishKeys,
 }
 
-/// Returns the outcome that the publish would have in `state`.
-pub(crate) fn outcome(state: &impl StateRead, dry_run: &DryRun) -> Result<Outcome, ApplyFault> {
+/// Returns the outcome that the publish would have in `state`, under at least this `version`.
+pub(crate) fn outcome(
+    state: &impl StateRead,
+    dry_run: &DryRun,
+    version: ClusterVersion,
+) -> Result<Outcome, ApplyFault> {
     let mut no_retries = IdempotencyIndex::default();
     let mut machine = Machine::for_dry_run(state, dry_run.policy, dry_run.wall, &mut no_retries)?;
+    machine.meta.version = machine.meta.version.max(version);
     machine.apply(&Command::PublishKeys(dry_run.publish.clone().into()))
 }
 

@@ -9,31 +9,55 @@
 //! An upload may come in parts, and these in any order. So all uploads up to the time of the first
 //! one count as that one.
 
-use oncekey_types::{TimestampMs, limits::RESTORE_UNKNOWN_DEVICES_FOR};
+use oncekey_types::{TimestampMs, UserId, limits::RESTORE_UNKNOWN_DEVICES_FOR};
 
 use super::Machine;
 use crate::{
+    ApplyFault,
     command::{PoolUpload, PublishKeys, PublishMode},
+    digest,
     record::device::{Device, FirstUploads},
     state::StateRead,
 };
 
 impl<S: StateRead> Machine<'_, S> {
-    /// Makes the `record` of a new installation wait for its first uploads, if that may be newer
-    /// than the backup.
-    pub(super) fn expect_first_uploads_of_new(&self, record: &mut Device) {
+    /// Makes the `record` of a new installation wait for its first uploads if it may be newer than
+    /// the backup, or its app may have the keys of an installation that never made those uploads.
+    pub(super) fn expect_first_uploads_of_new(
+        &mut self,
+        user: &UserId,
+        stored: Option<&Device>,
+        record: &mut Device,
+    ) -> Result<(), ApplyFault> {
         let is_restored = !self.meta.origin.epoch().is_first();
-        if is_restored && self.wall.since(self.restored_at()) <= RESTORE_UNKNOWN_DEVICES_FOR {
+        let may_be_newer =
+            is_restored && self.wall.since(self.restored_at()) <= RESTORE_UNKNOWN_DEVICES_FOR;
+
+        let identity = &record.info.identity_key;
+        let replaces_waiting = stored.is_some_and(|stored| {
+            let has_made_none = stored.first_uploads == Some(FirstUploads::default());
+            stored.info.identity_key == *identity
+                && (has_made_none || self.is_foreign(stored.times.latest))
+        });
+        let former = self.former_devices(user)?.last_write_with(digest::key(&identity.key.0));
+
+        if may_be_newer || replaces_waiting || former.is_some_and(|write| self.is_foreign(write)) {
+            self.expect_first_uploads(record);
+        }
+        Ok(())
+    }
+
+    /// Does the same for a stored device that has not published since its import or restore, even
+    /// if that was under the first cluster version.
+    pub(super) fn expect_first_uploads_of_stored(&self, record: &mut Device) {
+        if self.is_foreign(record.times.latest) {
             self.expect_first_uploads(record);
         }
     }
 
-    /// Does the same for a stored device that has not published since its import or restore, even if
-    /// that was under the first cluster version.
-    pub(super) fn expect_first_uploads_of_stored(&self, record: &mut Device) {
-        if record.times.latest < self.restored_at().max(TimestampMs(1)) {
-            self.expect_first_uploads(record);
-        }
+    /// Whether a write with this `time` is an import, or was made before the restore.
+    fn is_foreign(&self, time: TimestampMs) -> bool {
+        time < self.restored_at().max(TimestampMs(1))
     }
 
     pub(super) fn expect_first_uploads(&self, record: &mut Device) {

@@ -1,7 +1,7 @@
 //! Decides which devices an operator may import.
 //!
 //! A dry run tries each device on its own against the shard. What devices of one user would refuse
-//! each other is found by a [`Rehearsal`], which needs only their [`Footprint`]s.
+//! each other is found by a [`DryRunAccount`], which needs only their [`Footprint`]s.
 
 use oncekey_types::{
     DeviceId, TimestampMs,
@@ -15,7 +15,7 @@ use crate::{
     command::{PublishKeys, PublishMode},
     digest::{self, PreKeyTag},
     outcome::{PublishPart, Refusal},
-    record::account::{Account, Authentication},
+    record::account::{Account, Authentication, DeviceEntry},
     state::StateRead,
 };
 
@@ -79,18 +79,32 @@ pub struct Footprint {
     one_time: Vec<PreKeyTag>,
     reusable: Vec<(PublishPart, PreKeyTag)>,
     /// The devices that the user has in the cluster.
-    registered: Vec<DeviceId>,
+    registered: Vec<RegisteredDevice>,
+}
+
+/// A device that takes room in its user's account.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RegisteredDevice {
+    device: DeviceId,
+    key_package_bytes: u64,
+}
+
+impl RegisteredDevice {
+    pub(crate) fn of(entry: &DeviceEntry) -> Self {
+        Self { device: entry.device, key_package_bytes: entry.key_package_bytes() }
+    }
 }
 
 impl Footprint {
     /// The footprint of `import`, whose user has these devices `registered`.
-    pub fn of(import: &PublishKeys, registered: Vec<DeviceId>) -> Self {
+    pub fn of(import: &PublishKeys, registered: Vec<RegisteredDevice>) -> Self {
         let signed = import.signed_prekey.iter().flat_map(digest::signed_prekey);
         let mut reusable = Vec::from_iter(signed.map(|tag| (PublishPart::SignedPreKey, tag)));
         let mut one_time = Vec::new();
         let mut suites = 0;
         let mut largest = 0;
         for (pool, upload) in import.pools.iter().enumerate() {
+            one_time.reserve_exact(upload.one_time_prekeys.len());
             one_time.extend(upload.one_time_prekeys.iter().map(|key| tag(upload.kind, key)));
             if let Some(last_resort) = &upload.last_resort {
                 let tag = tag(upload.kind, &last_resort.prekey);
@@ -134,12 +148,12 @@ impl Footprint {
     }
 }
 
-/// The devices of one user that a dry run has accepted so far. It takes six bytes for each of their
-/// one-time prekeys.
+/// The devices of one user that a dry run has accepted so far. Each takes about 300 bytes, and
+/// six for each of its one-time prekeys.
 #[derive(Default, Debug)]
-pub struct Rehearsal(Vec<Footprint>);
+pub struct DryRunAccount(Vec<Footprint>);
 
-impl Rehearsal {
+impl DryRunAccount {
     /// Adds a device that the shard would import on its own. Returns whether it repeats an earlier
     /// one.
     ///
@@ -167,19 +181,26 @@ impl Rehearsal {
 
         self.check_room(&new)?;
         self.check_roles(&new)?;
-        self.0.push(new);
+
+        // There is one of these for each user of a file, so it keeps no spare memory.
+        self.0.reserve_exact(1);
+        self.0.push(Footprint { registered: Vec::new(), ..new });
         Ok(false)
     }
 
     fn check_room(&self, new: &Footprint) -> Result<(), Refusal> {
-        let all = || self.0.iter().chain([new]);
-        let added = all().filter(|one| !new.registered.contains(&one.device)).count();
-        if added > 1 && new.registered.len() + added > DEVICES_PER_USER_MAX {
+        let is_registered =
+            |one: &Footprint| new.registered.iter().any(|other| other.device == one.device);
+        let added = || self.0.iter().chain([new]).filter(|one| !is_registered(one));
+
+        // The shard has found room for one device, if necessary by evicting another.
+        if added().count() > 1 && new.registered.len() + added().count() > DEVICES_PER_USER_MAX {
             let limit = u32::try_from(DEVICES_PER_USER_MAX).unwrap_or(u32::MAX);
             return Err(Refusal::TooManyDevices { limit });
         }
 
-        let bytes = all().map(|one| one.key_package_bytes).sum();
+        let registered = new.registered.iter().map(|one| one.key_package_bytes);
+        let bytes = added().map(|one| one.key_package_bytes).chain(registered).sum();
         let limit = KEY_PACKAGES_PER_FETCH_MAX_BYTES as u64;
         if bytes > limit { Err(Refusal::KeyPackagesTooLarge { bytes, limit }) } else { Ok(()) }
     }

@@ -293,7 +293,7 @@ impl<S: StateRead> Machine<'_, S> {
             times: WriteTimes { first, reinstalled, registered, ..WriteTimes::default() },
             first_uploads: None,
         };
-        self.expect_first_uploads_of_new(&mut record);
+        self.expect_first_uploads_of_new(user, stored, &mut record)?;
         Ok((record, accepted))
     }
 

@@ -75,7 +75,9 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn restore(&mut self, command: &Restore) -> Result<Outcome, CommandError> {
         let Restore { backup, epoch, ref step } = *command;
         let owned = self.meta.ownership.owned;
-        step.user().into_iter().try_for_each(|user| self.check_owner(user))?;
+        if let Some(user) = step.user() {
+            self.check_owner(user)?;
+        }
 
         match (self.meta.origin, step) {
             // Only an unused shard can begin a restore.
@@ -120,7 +122,7 @@ impl<S: StateRead> Machine<'_, S> {
 
             // The restore is complete, so the step is a late duplicate and changes nothing.
             (ShardOrigin::Restored { backup: known, .. }, _) if known == backup => {
-                if !self.is_taken(step)? {
+                if !self.has_applied(step)? {
                     return Err(Refusal::NotNew.into());
                 }
                 Ok(restored(self.meta.origin))
@@ -133,9 +135,9 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
-    /// Whether the complete restore has taken this `step`. It is too late for another erasure or
+    /// Whether the complete restore has applied this `step`. It is too late for another erasure or
     /// removal, because the name or the device id may have a new owner.
-    fn is_taken(&mut self, step: &RestoreStep) -> Result<bool, ApplyFault> {
+    fn has_applied(&mut self, step: &RestoreStep) -> Result<bool, ApplyFault> {
         match step {
             RestoreStep::Erase { user, .. } => self.is_erased_again(user),
             RestoreStep::Remove { user, device } => {

@@ -38,6 +38,11 @@ impl FormerDevices {
         Some(former.last_write)
     }
 
+    /// The time of the last write of the installation with this `identity` key that has ended last.
+    pub(crate) fn last_write_with(&self, identity: KeyTag) -> Option<TimestampMs> {
+        Some(self.0.iter().rfind(|former| former.identity == identity)?.last_write)
+    }
+
     /// The time of the last write of any of them.
     pub(crate) fn latest_write(&self) -> TimestampMs {
         self.0.iter().map(|former| former.last_write).max().unwrap_or_default()

@@ -23,7 +23,7 @@ const FILE: &str = "fence.json";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct FenceState {
     pub decided: TimestampMs,
-    pub is_up: bool,
+    pub is_fenced: bool,
 }
 
 pub(crate) struct Fence {
@@ -59,7 +59,7 @@ impl Fence {
 
         small_file::replace(&*self.disk, FILE, &serde_json::to_vec(&state)?)?;
         *RwLockUpgradableReadGuard::upgrade(own) = state;
-        if state.is_up {
+        if state.is_fenced {
             tracing::warn!("the cluster is fenced, so this node acknowledges no more writes");
         } else {
             tracing::info!("the fence is lifted");
@@ -78,6 +78,6 @@ impl Fence {
 
     /// Refuses the commands and log entries of a `node` that might acknowledge them.
     pub(crate) fn admits(&self, node: NodeId) -> bool {
-        !self.state().is_up || self.is_shared_by(node)
+        !self.state().is_fenced || self.is_shared_by(node)
     }
 }

@@ -13,15 +13,15 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Raises or lifts the fence on this node, and waits until the live nodes have done the same.
 /// Returns the members that are not known to have.
-pub(crate) async fn set(groups: &Groups, is_up: bool) -> io::Result<BTreeSet<NodeId>> {
+pub(crate) async fn set(groups: &Groups, is_fenced: bool) -> io::Result<BTreeSet<NodeId>> {
     let fence = &groups.fence;
     let deadline = Instant::now() + SPREAD_TIMEOUT;
+
+    // Decide anew even if nothing changes here, because this node may have missed a decision.
+    decide(groups, is_fenced).await?;
     loop {
-        // Another node may bring a later decision that this one had missed.
-        let current = fence.state();
-        if current.is_up != is_up {
-            let decided = groups.clock.now().max(current.decided.next());
-            adopt(groups, FenceState { decided, is_up }).await?;
+        if fence.state().is_fenced != is_fenced {
+            decide(groups, is_fenced).await?;
         }
 
         let mut lagging = BTreeSet::from_iter(groups.pool.others().into_keys());
@@ -42,6 +42,11 @@ pub(crate) async fn follow(groups: &Groups, node: NodeId, state: FenceState) {
         tracing::warn!(%error, "cannot store the fence that another node has reported");
     }
     groups.fence.note(node, state);
+}
+
+async fn decide(groups: &Groups, is_fenced: bool) -> io::Result<()> {
+    let decided = groups.clock.now().max(groups.fence.state().decided.next());
+    adopt(groups, FenceState { decided, is_fenced }).await
 }
 
 async fn adopt(groups: &Groups, state: FenceState) -> io::Result<()> {

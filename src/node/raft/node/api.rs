@@ -163,12 +163,12 @@ impl Node {
     /// # Errors
     ///
     /// If this node cannot write to its disk.
-    pub async fn set_fence(&self, is_up: bool) -> io::Result<BTreeSet<NodeId>> {
-        fencing::set(&self.inner.groups, is_up).await
+    pub async fn set_fence(&self, is_fenced: bool) -> io::Result<BTreeSet<NodeId>> {
+        fencing::set(&self.inner.groups, is_fenced).await
     }
 
     pub fn is_fenced(&self) -> bool {
-        self.inner.groups.fence.state().is_up
+        self.inner.groups.fence.state().is_fenced
     }
 
     /// The replicas from which [`backup_replica`](Self::backup_replica) can read.

@@ -71,7 +71,7 @@ pub(crate) async fn submit_to_owner(
     command: Box<Command>,
     deadline: Instant,
 ) -> Result<Committed, SubmitError> {
-    if groups.fence.state().is_up {
+    if groups.fence.state().is_fenced {
         return Err(SubmitError::Fenced);
     }
     let mut shard = routing::likely_owner(groups, hash);
@@ -108,7 +108,7 @@ pub(crate) async fn submit_to_owner(
         }
 
         // The last backup may have begun before the command was applied.
-        if groups.fence.state().is_up {
+        if groups.fence.state().is_fenced {
             return Err(SubmitError::NoQuorum(shard.id()));
         }
 

@@ -26,7 +26,7 @@ use crate::{
         records::{Records, view_header},
     },
     requests::error::{BackupError, SubmitError},
-    shard::handle::Shard,
+    shard::handle::{BackedUp, Shard},
 };
 
 /// How long a replica may take to catch up, before another replica is tried for the backup.
@@ -107,9 +107,8 @@ impl ReplicaBackup {
         wanted: HashRange,
         version: ClusterVersion,
     ) -> Result<Self, BackupError> {
-        let is_next = |(reached, at): (u64, Instant)| {
-            reached == wanted.end && at.elapsed() < BACKUP_PAUSE_MAX
-        };
+        let is_next =
+            |BackedUp { start, at }| start == wanted.end && at.elapsed() < BACKUP_PAUSE_MAX;
         let is_verified = shard.backed_up.lock().is_some_and(is_next);
 
         let open = move || {
@@ -156,7 +155,7 @@ impl ReplicaBackup {
 
         let next = blocking.run(read).await.map_err(|_| SubmitError::ShuttingDown)??;
         if next.is_none() {
-            *shard.backed_up.lock() = Some((start, Instant::now()));
+            *shard.backed_up.lock() = Some(BackedUp { start, at: Instant::now() });
         }
         Ok(next)
     }

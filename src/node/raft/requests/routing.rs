@@ -95,7 +95,7 @@ pub(crate) fn shards_for<'a>(
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => user,
         Query::Inspect(inspect) => &inspect.user,
-        Query::DryRun(dry_run) => &dry_run.publish.user,
+        Query::DryRun(dry_run) | Query::DryRunUnder(dry_run, _) => &dry_run.publish.user,
     };
     Ok(possible_owners(groups, UserHash::of(user)))
 }

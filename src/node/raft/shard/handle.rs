@@ -42,8 +42,15 @@ pub(crate) struct Shard {
     pub(crate) faults: FaultSink,
     /// Has [`DISK_READS_MAX`] permits.
     pub(crate) disk_reads: Arc<Semaphore>,
-    /// The hash down to which a backup has read this replica, and when.
-    pub(crate) backed_up: Mutex<Option<(u64, Instant)>>,
+    pub(crate) backed_up: Mutex<Option<BackedUp>>,
+}
+
+/// The last file that a backup has read from a replica.
+#[derive(Clone, Copy)]
+pub(crate) struct BackedUp {
+    /// The hash at which the file starts, and the next one ends.
+    pub(crate) start: u64,
+    pub(crate) at: Instant,
 }
 
 impl Shard {

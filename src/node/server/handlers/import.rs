@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::SHA256;
 use axum::{Json, extract::State};
-use futures_util::future::try_join;
 use oncekey_api::{
     Code, Problem, convert,
     import::{self, Importable, Imported},
@@ -49,18 +48,18 @@ pub(crate) async fn dry_run(
     JsonBody(given): JsonBody<import::Device>,
 ) -> Result<Json<Importable>, Rejection> {
     let publish = check(&app, given).await?;
-    let user = Query::User { user: publish.user.clone() };
     let dry_run = DryRun { wall: app.time()?, policy: app.policy, publish: publish.clone() };
-    let dry_run = Query::DryRun(dry_run.into());
-
-    let answers = try_join(app.read(&dry_run), app.read(&user)).await?;
-    let (Routed(_, QueryResult::DryRun(outcome)), Routed(_, QueryResult::User(user))) = answers
-    else {
-        return Err(internal().into());
+    let query = match app.node.active_version() {
+        ClusterVersion::FIRST => Query::DryRun(dry_run.into()),
+        version => Query::DryRunUnder(dry_run.into(), version),
     };
 
-    let registered = user.iter().flat_map(|user| &user.devices).map(|view| view.device);
-    let footprint = Footprint::of(&publish, registered.collect()).to_bytes().into();
+    let (outcome, registered) = match app.read(&query).await? {
+        Routed(_, QueryResult::DryRun(outcome)) => (outcome, Vec::new()),
+        Routed(_, QueryResult::DryRunUnder(outcome, registered)) => (outcome, registered),
+        Routed(..) => return Err(internal().into()),
+    };
+    let footprint = Footprint::of(&publish, registered).to_bytes().into();
     Ok(Json(Importable { repeated: is_repeated(outcome)?, footprint }))
 }
 

@@ -49,12 +49,12 @@ pub(crate) async fn begin(
     State(app): Shared,
     JsonBody(Restore { backup, cluster_version, epoch, signature }): JsonBody<Restore>,
 ) -> Result<Json<Restored>, Rejection> {
-    check_version(&app, cluster_version)?;
     let signature = signature.as_ref().map(parse_signature).transpose()?;
 
     // In two cases we change nothing and only report the current epoch: the caller has sent epoch 0
     // to ask for it, or this restore has already begun with another epoch.
     let begun = check_new(&app, backup).await?;
+    check_version(&app, cluster_version)?;
     let current = begun.map_or(Epoch::FIRST, |begun| begun.epoch);
     if epoch.is_first() || (begun.is_some() && current != epoch) {
         return Ok(Json(Restored { epoch: current, is_done: false }));
@@ -198,7 +198,7 @@ async fn in_owners(
     let backup = params.get("backup")?;
     let epoch = params.get("epoch")?;
     if steps.len() > Erasures::MAX {
-        let detail = format!("send at most {} in a request", Erasures::MAX);
+        let detail = format!("send at most {} erasures or removals in a request", Erasures::MAX);
         return Err(Problem::new(Code::LimitExceeded, detail).into());
     }
 

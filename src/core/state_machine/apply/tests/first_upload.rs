@@ -1,7 +1,8 @@
 //! The first upload to a pool after a restore or an import.
 
 use oncekey_types::{
-    BackupId, Epoch, PreKeyKind, TimestampMs, limits::RESTORE_UNKNOWN_DEVICES_FOR,
+    BackupId, Epoch, PreKeyKind, SignalRegistrationId, TimestampMs,
+    limits::RESTORE_UNKNOWN_DEVICES_FOR,
 };
 
 use super::{restore::backup, shard::*};
@@ -92,4 +93,19 @@ fn an_imported_device_keeps_its_pool_and_has_a_first_upload_even_after_an_upgrad
     assert_eq!(shard.fetch("alice", "a"), [1, 2]);
     assert_eq!(added_and_skipped(&mut shard, upload(2, &[5])), (1, 0), "it has published since");
     assert!(shard.summary(1).unwrap().last_write > TimestampMs(0));
+}
+
+#[test]
+fn an_imported_app_cannot_avoid_its_first_upload_by_registering_again() {
+    for is_removed in [false, true] {
+        let mut shard = Shard::new();
+        shard.publish(PublishKeys { registration_id: Some(SignalRegistrationId(0)), ..import(1) });
+        if is_removed {
+            shard.remove(1);
+        }
+
+        let registration_id = Some(SignalRegistrationId(7));
+        let again = PublishKeys { registration_id, ..upload(1, &[1]) };
+        assert_eq!(added_and_skipped(&mut shard, again), (0, 1));
+    }
 }

@@ -7,7 +7,7 @@ use oncekey_types::{
 
 use super::shard::*;
 use crate::{
-    Footprint, Rehearsal,
+    DryRunAccount, Footprint,
     command::{Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish},
     outcome::*,
     query::{self, DryRun, Query, QueryResult},
@@ -55,7 +55,7 @@ fn signing_import(device: u32, list: u8) -> PublishKeys {
 }
 
 #[test]
-fn a_rehearsal_finds_what_the_devices_of_a_user_refuse_each_other() {
+fn a_dry_run_finds_what_the_devices_of_a_user_refuse_each_other() {
     let with_pool = |device, pool| PublishKeys { pools: vec![pool], ..import(device) };
     let large = |device: u32| {
         let mut pool = pool(MLS, [device]);
@@ -67,11 +67,12 @@ fn a_rehearsal_finds_what_the_devices_of_a_user_refuse_each_other() {
         PoolUpload { kind, last_resort: Some(last_resort(kind, 7)), ..PoolUpload::default() };
     let other_export = PublishKeys { mode: PublishMode::Import { digest: [2; 32] }, ..import(1) };
 
-    for file in [
+    // The first line of each file is in the cluster already.
+    for mut file in [
         Vec::from_iter((1..=40).map(import)),
         Vec::from_iter((1..=8).map(large)),
-        vec![import(1), import(1), other_export],
-        vec![with_pool(1, pool(kind, [7])), with_pool(2, reusable.clone())],
+        vec![import(9), import(1), import(1), other_export],
+        vec![import(9), with_pool(1, pool(kind, [7])), with_pool(2, reusable.clone())],
         vec![
             with_pool(1, reusable.clone()),
             with_pool(2, pool(kind, [7])),
@@ -81,17 +82,29 @@ fn a_rehearsal_finds_what_the_devices_of_a_user_refuse_each_other() {
         vec![signing_import(1, 3), signing_import(2, 4), signing_import(2, 3), import(3)],
     ] {
         let mut shard = Shard::new();
-        let mut rehearsal = Rehearsal::default();
+        shard.publish(file.remove(0));
+        let before = shard.state.clone();
+        let mut account = DryRunAccount::default();
         let mut refusals = 0;
         for line in file {
-            let footprint = Footprint::from_bytes(&Footprint::of(&line, Vec::new()).to_bytes());
+            let wall = TimestampMs(WALL_AHEAD);
+            let dry_run = DryRun { wall, policy: shard.policy, publish: line.clone() };
+            let query = Query::DryRunUnder(dry_run.into(), shard.version);
+            let predicted = match query::answer(&before, &query).unwrap() {
+                QueryResult::DryRunUnder(Outcome::Refused(refusal), _) => Err(refusal),
+                QueryResult::DryRunUnder(_, registered) => {
+                    let footprint = Footprint::of(&line, registered).to_bytes();
+                    account.add(Footprint::from_bytes(&footprint).unwrap())
+                }
+                other => panic!("{other:?}"),
+            };
             let outcome = match shard.apply(line.into()) {
                 Outcome::Refused(refusal) => Err(refusal),
                 outcome => {
                     Ok(matches!(outcome, Outcome::Published(Published { repeated: true, .. })))
                 }
             };
-            assert_eq!(rehearsal.add(footprint.unwrap()), outcome);
+            assert_eq!(predicted, outcome);
             refusals += u32::from(outcome.is_err());
         }
         assert!(refusals > 0);

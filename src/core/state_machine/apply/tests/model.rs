@@ -488,7 +488,9 @@ impl Model {
     pub(super) fn answer(&self, query: &Query) -> QueryResult {
         let known = |user: &UserId| self.users.get(user).filter(|user| !user.devices.is_empty());
         match query {
-            Query::DryRun(_) => unreachable!("a dry run is compared with its writes, in `import`"),
+            Query::DryRun(_) | Query::DryRunUnder(..) => {
+                unreachable!("a dry run is compared with its writes, in `import`")
+            }
             Query::Inspect(_) => {
                 unreachable!("an inspection is compared with the fetches after it")
             }

@@ -101,7 +101,7 @@ fn bare(method: &'static str, target: &str) -> Request {
 #[tokio::test]
 async fn the_description_says_which_operations_need_credentials() {
     let clients = 13;
-    let operators = 22;
+    let operators = 24;
     for (beyond_loopback, tokens, expected) in
         [(true, true, clients + operators), (false, true, clients), (false, false, 0)]
     {

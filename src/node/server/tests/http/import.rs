@@ -61,7 +61,7 @@ async fn an_import_adds_nothing_once_its_device_has_written() {
     assert!(!is_repeated(&node, &line).await);
     node.ok(bob.publish(2).edit(|body| body["pools"][0]["replace"] = true.into())).await;
     assert!(is_repeated(&node, &line).await);
-    assert_eq!(count(&node, &bob).await, 2);
+    assert_eq!(count(&node, &bob).await, 0, "the first upload adds no keys either");
 }
 
 #[tokio::test]

@@ -235,7 +235,14 @@ impl User {
 
     /// Begins an installation without prekeys, which continues the `old` one if there is one.
     fn install(&mut self, command: &PublishKeys, old: Option<&Device>, context: &Context) {
-        let PublishKeys { device: id, time, .. } = *command;
+        let PublishKeys { device: id, time, ref identity_key, .. } = *command;
+        let is_foreign = |write: TimestampMs| write.0 < context.epoch.0.max(1);
+        let former =
+            self.former.iter().rfind(|former| former.keys.identity_key.key == identity_key.key);
+        let inherits_keys = former.is_some_and(|former| is_foreign(former.last_write))
+            || old.filter(|old| old.keys.identity_key == *identity_key).is_some_and(|old| {
+                is_foreign(old.last_write()) || old.first_uploads == Some(BTreeMap::new())
+            });
         if let Some(stored) = self.devices.get(&id) {
             self.end_installation(id, stored.last_write(), context);
             self.events.extend(old.is_none().then_some("an id is reclaimed"));
@@ -248,9 +255,10 @@ impl User {
         let has_predecessor = old.is_some() || self.ended(id) > TimestampMs(0);
         let after_old = old.filter(|_| !context.is_first_version).map(Device::after_writes);
         let began = after_old.map_or(time, |after_old| after_old.max(time));
-        let may_be_newer_than_backup = !context.is_first_version
-            && !context.epoch.is_first()
-            && context.wall.0 <= context.epoch.0 + 30 * 24 * 3600 * 1000;
+        let may_be_newer_than_backup =
+            !context.epoch.is_first() && context.wall.0 <= context.epoch.0 + 30 * 24 * 3600 * 1000;
+        let has_first_uploads =
+            !context.is_first_version && (may_be_newer_than_backup || inherits_keys);
         let info = DeviceInfo {
             identity_key: command.identity_key.clone(),
             registration_id: None,
@@ -265,7 +273,7 @@ impl User {
             reinstalled: if has_predecessor { began } else { TimestampMs(0) },
             inherited: old.map(Device::registered).unwrap_or_default(),
             writes: Vec::new(),
-            first_uploads: may_be_newer_than_backup.then(BTreeMap::new),
+            first_uploads: has_first_uploads.then(BTreeMap::new),
             first_version_writes: 0,
             pools: Vec::new(),
             signed_at: context.wall,
