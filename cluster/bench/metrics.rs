@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use hyper::Method;
-use oncekey_admin::http::Http;
 use oncekey_api::path;
 use oncekey_local::Cluster;
 
@@ -17,7 +16,7 @@ impl Metrics {
         let mut sums = BTreeMap::<String, f64>::new();
         for node in cluster.nodes() {
             let url = format!("{}{}", cluster.admin(node), path::METRICS);
-            let text = Http::default().request(Method::GET, &url).await?.text();
+            let text = cluster.http().request(Method::GET, &url).await?.text();
 
             let samples = text.lines().filter(|line| !line.starts_with('#'));
             for (series, value) in samples.filter_map(|line| line.rsplit_once(' ')) {

@@ -14,6 +14,7 @@ use oncekey_client::{
     http::Tls,
     internal::{AttemptFailure, Connector},
 };
+use oncekey_http::is_loopback;
 
 use crate::connection::Connection;
 
@@ -87,8 +88,11 @@ impl Credentials {
 impl Target {
     pub(crate) fn new(endpoints: &[String], credentials: Arc<Credentials>) -> Result<Self> {
         let parse = |text: &String| {
-            let scheme = if text.contains("://") { "" } else { "http://" };
-            let uri = format!("{scheme}{text}").parse();
+            let uri = text.parse::<Uri>().and_then(|uri| match (uri.scheme(), uri.host()) {
+                (Some(_), _) => Ok(uri),
+                (None, Some(host)) if is_loopback(host) => format!("http://{text}").parse(),
+                (None, _) => format!("https://{text}").parse(),
+            });
             let uri = uri.with_context(|| format!("invalid endpoint {text:?}"))?;
             Ok(Endpoint { uri, unreachable_warning: Once::new() })
         };

@@ -13,11 +13,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use oncekey_admin::{
     backend_key::BackendKey,
-    certificate::OperatorCertificate,
     http::Http,
     issuer::{self, Issuer},
 };
-use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_types::{NodeId, limits};
 use tempfile::TempDir;
 use toml::Value;
@@ -263,8 +261,8 @@ impl<R: NodeRecorder> Builder<R> {
         }
 
         let http = match &certs {
-            Some(certs) if setup.exposed => operator(certs)?,
-            Some(_) | None => Http::default(),
+            Some(certs) => certs.operator_client(&certs.ca())?,
+            None => Http::default(),
         };
 
         let mut cluster = Cluster {
@@ -351,14 +349,6 @@ fn create_plan(setup: &Setup, dir: &Path) -> Result<(Plan, BTreeMap<NodeId, Home
     );
     plan.write(dir)?;
     Ok((plan, homes))
-}
-
-/// Returns an HTTP client that presents the operator's certificate.
-fn operator(certs: &Certs) -> Result<Http> {
-    let ca = certs.ca();
-    let pem = fs::read(&ca).with_context(|| format!("cannot read {}", ca.display()))?;
-    let tls = OperatorCertificate::read(&[certs.operator()])?.add_to(Tls::from_pem(&pem)?);
-    Ok(Http::default().with_connector(Connector::with_tls(tls)))
 }
 
 /// Fails if a value was `asked` for that differs from the one that the folder's cluster `has`.

@@ -8,6 +8,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use oncekey_admin::{certificate::OperatorCertificate, http::Http};
+use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_types::NodeId;
 use toml::Value;
 
@@ -55,6 +57,13 @@ impl Certs {
     /// The file with an operator's certificate and key.
     pub fn operator(&self) -> PathBuf {
         self.file("operator.pem")
+    }
+
+    /// Returns an HTTP client that presents the operator's certificate, and trusts the CAs in `ca`.
+    pub(crate) fn operator_client(&self, ca: &Path) -> Result<Http> {
+        let pem = fs::read(ca).with_context(|| format!("cannot read {}", ca.display()))?;
+        let tls = OperatorCertificate::read(&[self.operator()])?.add_to(Tls::from_pem(&pem)?);
+        Ok(Http::default().with_connector(Connector::with_tls(tls)))
     }
 
     pub fn file(&self, name: &str) -> PathBuf {

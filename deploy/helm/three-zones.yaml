@@ -8,8 +8,6 @@ regions:
 
 service:
   type: ClusterIP
-  # A node that is cut off from the others gets no requests.
-  publishNotReadyAddresses: false
 
 config:
   auth:

@@ -1,9 +1,10 @@
 //! The API key of a backend. The nodes get only its hash, in `auth.backend_keys`.
 
-use std::{fmt, fs, path::Path};
+use std::{fmt, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use oncekey_api::header::BACKEND_KEY_PREFIX;
+use oncekey_http::file;
 use sha2::{Digest as _, Sha256};
 
 use crate::key_file::write_secret;
@@ -29,9 +30,7 @@ impl BackendKey {
         if !path.exists() {
             write_secret(&path, format!("{}\n", Self::generate().0).as_bytes())?;
         }
-        let text =
-            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(Self(text.trim().to_owned()))
+        Ok(Self(file::read_text(&path)?.trim().to_owned()))
     }
 
     pub fn expose(&self) -> &str {

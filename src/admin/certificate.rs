@@ -1,16 +1,10 @@
 //! The client certificate with which an operator authenticates.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
-use anyhow::{Context as _, Result, ensure};
-use oncekey_http::Tls;
-use rustls::{
-    SignatureScheme,
-    client::ResolvesClientCert,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-    sign::CertifiedKey,
-};
-use zeroize::Zeroizing;
+use anyhow::{Context as _, Result, anyhow};
+use oncekey_http::{Pem, Tls, file};
+use rustls::{SignatureScheme, client::ResolvesClientCert, sign::CertifiedKey};
 
 /// A certificate and its key. Each new connection reads the files again, so that a command can run
 /// for longer than one certificate lasts.
@@ -29,7 +23,7 @@ impl OperatorCertificate {
     /// If a file cannot be read, the certificate or the key is missing, or the key is unsupported
     /// or does not match.
     pub fn read(files: &[PathBuf]) -> Result<Self> {
-        let first = load(files).with_context(|| format!("cannot use the certificate {files:?}"))?;
+        let first = load(files).context("cannot use the operator's certificate")?;
         Ok(Self { files: files.to_vec(), first })
     }
 
@@ -61,16 +55,12 @@ impl ResolvesClientCert for OperatorCertificate {
 }
 
 fn load(files: &[PathBuf]) -> Result<Arc<CertifiedKey>> {
-    let mut chain = Vec::new();
-    let mut key = None;
-    for file in files {
-        // The parser's errors are dropped, because they may quote the key.
-        let pem = Zeroizing::new(fs::read(file)?);
-        chain.extend(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));
-        key = key.or(PrivateKeyDer::from_pem_slice(&pem).ok());
+    let mut pem = Pem::default();
+    for path in files {
+        let blocks = Pem::parse(&file::read(path)?);
+        pem.append(blocks.map_err(|error| anyhow!("{} {error}", path.display()))?);
     }
 
-    ensure!(!chain.is_empty(), "there is no certificate in PEM");
-    let key = key.context("there is no private key in PEM")?;
+    let (chain, key) = pem.into_chain_and_key().map_err(|error| anyhow!("it {error}"))?;
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &oncekey_http::crypto_provider())?))
 }

@@ -25,7 +25,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    lines::{self, LINE_MAX_BYTES, Lines},
+    lines::{self, Lines},
     nodes::{Admin, AdminError},
 };
 
@@ -36,6 +36,9 @@ const REQUESTS_PER_NODE: usize = 12;
 /// each other in the file and go to the same worker. Without a buffer, the thread that reads the
 /// file would block on that worker, and the other workers would sit idle.
 const QUEUED_LINES: usize = 4;
+/// The most commas and brackets in a line. Parsing takes up to 700 bytes of memory for each, and a
+/// key has three or four.
+const PUNCTUATION_MAX: usize = 400_000;
 
 /// Why an import has stopped before the end of its file.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +142,7 @@ pub async fn import(
 /// a user go to the same queue, which keeps them in order.
 fn distribute(file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<()> {
     let hasher = RandomState::new();
-    let mut lines = Lines::new(file)?;
+    let mut lines = Lines::new(file);
     while let Some(line) = lines.next()? {
         let line = fit(line);
         let place = hasher.hash_one(&line.user) % queues.len() as u64;
@@ -152,8 +155,10 @@ fn distribute(file: impl BufRead, queues: &[mpsc::Sender<Line>]) -> io::Result<(
 
 /// Shrinks a line to fit into a request, where that is possible.
 fn fit(lines::Line { number, bytes, text }: lines::Line) -> Line {
-    let Some(mut text) = text else {
-        return Line { number, bytes, user: None, left_out: 0, text: None };
+    let too_long = Line { number, bytes, user: None, left_out: 0, text: None };
+    let punctuation = |text: &[u8]| text.iter().filter(|byte| b",[{".contains(byte)).count();
+    let Some(mut text) = text.filter(|text| punctuation(text) <= PUNCTUATION_MAX) else {
+        return too_long;
     };
 
     let mut device: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -163,6 +168,10 @@ fn fit(lines::Line { number, bytes, text }: lines::Line) -> Line {
     // whitespace alone.
     if device.is_object() && (left_out > 0 || text.len() > PUBLISH_MAX_BYTES) {
         text = device.to_string().into();
+    }
+    // A node would refuse it, and many such lines in the queues would fill the memory.
+    if text.len() > PUBLISH_MAX_BYTES {
+        return too_long;
     }
     Line { number, bytes, user, left_out, text: Some(text.into()) }
 }
@@ -176,13 +185,20 @@ fn truncate_pools(device: &mut Value) -> usize {
     let pools = pools.filter_map(|pool| pool.get_mut("one_time_prekeys")?.as_array_mut());
     let mut pools: Vec<_> = pools.collect();
 
-    // A fetch takes a key of each kind, so all pools get the same limit.
-    let mut limit = pools.iter().map(|keys| keys.len()).max().unwrap_or(0);
-    while limit > POOL_MAX || (limit > 0 && bytes > PUBLISH_MAX_BYTES) {
-        limit -= 1;
-        let dropped = pools.iter().filter_map(|keys| keys.iter().nth_back(limit));
-        bytes -= dropped.map(|key| key.to_string().len()).sum::<usize>();
+    // A fetch takes a key of each kind, so all pools get the same limit. Lowering it by one saves
+    // one key of each pool that is long enough.
+    let mut savings = vec![0; pools.iter().map(|keys| keys.len()).max().unwrap_or(0)];
+    for keys in &pools {
+        for (saving, key) in savings.iter_mut().zip(keys.iter().rev()) {
+            *saving += key.to_string().len();
+        }
     }
+    while savings.len() > POOL_MAX || bytes > PUBLISH_MAX_BYTES {
+        let Some(saving) = savings.pop() else { break };
+        bytes -= saving;
+    }
+
+    let limit = savings.len();
     pools.iter_mut().map(|keys| keys.drain(..keys.len().saturating_sub(limit)).len()).sum()
 }
 
@@ -213,7 +229,7 @@ async fn send<T: DeserializeOwned>(
     text: Option<Bytes>,
 ) -> Result<Result<T, Problem>, AdminError> {
     let Some(text) = text else {
-        let detail = format!("the line has more than {LINE_MAX_BYTES} bytes; export fewer keys");
+        let detail = "the line is too long for a device; export fewer keys";
         return Ok(Err(Problem::new(Code::BodyTooLarge, detail)));
     };
 
@@ -232,6 +248,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::lines::LINE_MAX_BYTES;
 
     fn distributed(file: &str, queues: usize) -> Vec<Vec<Line>> {
         let (queues, lines): (Vec<_>, Vec<_>) = (0..queues).map(|_| mpsc::channel(1000)).unzip();
@@ -279,19 +296,25 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_utf_16_is_refused_as_a_whole() {
-        for text in ["\u{feff}{}\r\n", "{}\n"] {
-            let file = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
-            let error = distribute(&file[..], &[mpsc::channel(10).0]).unwrap_err();
-            assert!(error.to_string().contains("UTF-16"), "{error}");
+    fn a_file_in_another_format_is_refused_as_a_whole() {
+        for (file, cause) in [
+            ("{\0}\0\n\0", "save it as UTF-8"),
+            ("\n[{}, {}]", "JSON array"),
+            ("[\r\n{},\r\n{}]", "JSON array"),
+            ("{\r\n  \"user\": \"a\"\r\n}", "indented"),
+            ("{}\r{}\r", "carriage returns"),
+        ] {
+            let error = distribute(file.as_bytes(), &[mpsc::channel(10).0]).unwrap_err();
+            assert!(error.to_string().contains(cause), "{error}");
         }
     }
 
     #[test]
     fn long_and_blank_lines_do_not_shift_the_numbers_of_later_ones() {
-        let longest = "x".repeat(LINE_MAX_BYTES);
-        let lines = distributed(&format!("{longest}\n{longest}yz\n\r\nlast"), 1).remove(0);
+        let long = "x".repeat(LINE_MAX_BYTES + 2);
+        let dense = ",".repeat(PUNCTUATION_MAX + 1);
+        let lines = distributed(&format!("{long}\n{dense}\n\r\nlast"), 1).remove(0);
         let found = lines.iter().map(|line| (line.number, line.text.as_ref().map(Bytes::len)));
-        assert_eq!(Vec::from_iter(found), [(1, Some(longest.len())), (2, None), (4, Some(4))]);
+        assert_eq!(Vec::from_iter(found), [(1, None), (2, None), (4, Some(4))]);
     }
 }

@@ -4,8 +4,9 @@
 
 use std::{fs, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use oncekey_http::file;
 use serde::{Deserialize, Serialize};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
@@ -51,12 +52,13 @@ pub(crate) fn write_secret(path: &Path, secret: &[u8]) -> Result<()> {
 ///
 /// If the file cannot be read, or is not an Ed25519 private key in JWK format.
 pub fn open(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
-    let text = fs::read(path).map(Zeroizing::new);
-    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-
-    let what = || format!("{} is not an Ed25519 private key in JWK format", path.display());
-    let key: PrivateKey = serde_json::from_slice(&text).with_context(what)?;
-    ensure!(key.kty == "OKP" && key.crv == "Ed25519", what());
-    let seed = URL_SAFE_NO_PAD.decode(&key.d).map(Zeroizing::new).with_context(what)?;
-    <[u8; 32]>::try_from(seed.as_slice()).map(Zeroizing::new).with_context(what)
+    // The errors of the parsers are dropped, because they may quote the key.
+    let parse = |text: &str| {
+        let key: PrivateKey = serde_json::from_str(text).ok()?;
+        let seed = Zeroizing::new(URL_SAFE_NO_PAD.decode(&key.d).ok()?);
+        let seed = Zeroizing::new(<[u8; 32]>::try_from(seed.as_slice()).ok()?);
+        (key.kty == "OKP" && key.crv == "Ed25519").then_some(seed)
+    };
+    parse(&file::read_text(path)?)
+        .with_context(|| format!("{} is not an Ed25519 private key in JWK format", path.display()))
 }

@@ -6,26 +6,29 @@
 
 use std::{
     convert::Infallible,
+    ffi::OsStr,
     path::{Path, PathBuf},
     str::FromStr,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
-use clap::{Args, ValueHint};
+use clap::{Arg, Args, Command, ValueHint, builder::TypedValueParser, error::ErrorKind};
 use hyper::header::HeaderValue;
 use oncekey_admin::{certificate::OperatorCertificate, key_file, nodes::Admin};
 use oncekey_cli::{
-    input::{CaArgument, read, tls},
+    input::{CaArgument, tls},
     output,
 };
 use oncekey_client::{http::Token, internal::Connector};
-use oncekey_types::{ByteString, debug_only};
+use oncekey_http::file;
+use oncekey_server::tls::Validity;
+use oncekey_types::{ByteString, UnixSeconds, debug_only};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
 
 use crate::exit::Usage;
 
-const EXPIRY_WARNING: time::Duration = time::Duration::days(14);
+const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The bearer token that authenticates the caller.
 #[derive(Debug, Args)]
@@ -55,7 +58,7 @@ impl TokenArguments {
     /// `--token`.
     pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
         let token = match &self.token_file {
-            Some(file) => Some(read(file)?.parse().with_context(|| file.display().to_string())?),
+            Some(path) => Some(file::read_text(path)?.parse().with_context(|| file::name(path))?),
             None => self.token()?,
         };
         Ok(token.as_ref().map(Token::bearer).transpose()?)
@@ -74,27 +77,35 @@ fn admin_url(url: &str) -> Result<String, &'static str> {
 #[derive(Debug, Args)]
 pub(crate) struct OperatorAccess {
     /// Comma-separated URLs of the nodes' admin listeners. One is enough; if you list several, the
-    /// command skips those that are down.
+    /// command skips those that are down. Default: http://127.0.0.1:9080, or https with
+    /// --certificate.
     #[arg(
         long,
         global = true,
         value_name = "URL,…",
         value_delimiter = ',',
         value_parser = admin_url,
-        env = "ONCEKEY_ADMIN",
-        default_value = "http://127.0.0.1:9080"
+        env = "ONCEKEY_ADMIN"
     )]
-    pub(crate) admin: Vec<String>,
+    admin: Vec<String>,
     #[command(flatten)]
     ca: CaArgument,
     /// PEM file with the operator's certificate and its key, from `oncekey certs operator`. If they
-    /// are in two files, separate these with a comma. An admin listener on loopback needs none.
+    /// are in two files, separate these with a comma. A node without a certificate needs none.
     #[arg(long, global = true, value_name = "FILE", value_delimiter = ',',
           env = "ONCEKEY_CERTIFICATE", value_hint = ValueHint::FilePath)]
     certificate: Vec<PathBuf>,
 }
 
 impl OperatorAccess {
+    pub(crate) fn urls(&self) -> Vec<String> {
+        if !self.admin.is_empty() {
+            return self.admin.clone();
+        }
+        let scheme = if self.certificate.is_empty() { "http" } else { "https" };
+        vec![format!("{scheme}://127.0.0.1:9080")]
+    }
+
     /// Returns a connector that trusts `--ca` and presents the operator's certificate, if one is
     /// given. Warns if that certificate expires soon.
     pub(crate) fn connector(&self) -> Result<Connector> {
@@ -105,7 +116,8 @@ impl OperatorAccess {
 
         let certificate = OperatorCertificate::read(&self.certificate)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate.der())?;
-        if parsed.validity().time_to_expiration().is_some_and(|left| left < EXPIRY_WARNING) {
+        let now = UnixSeconds(UNIX_EPOCH.elapsed()?.as_secs());
+        if parsed.validity().is_valid() && Validity::of(&parsed).is_expiring(now, EXPIRY_WARNING) {
             output::warn(format_args!(
                 "warning: your certificate expires on {}; renew it with `oncekey certs operator`",
                 parsed.validity().not_after.to_datetime().date()
@@ -130,7 +142,7 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn open(&self) -> Result<Admin> {
         let timeout = Duration::from_secs(self.timeout_s);
-        Ok(Admin::new(&self.access.admin, self.access.connector()?, timeout)?)
+        Ok(Admin::new(&self.access.urls(), self.access.connector()?, timeout)?)
     }
 }
 
@@ -139,7 +151,8 @@ impl Nodes {
 pub(crate) struct OperatorKeyArgument {
     /// The operator's public key, as printed by `oncekey backup key`, or a file that contains it.
     /// A backup or a restored cluster is accepted only if this key has signed it.
-    #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true)]
+    #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true,
+          hide_env_values = true, value_parser = OperatorKeyParser)]
     pub(crate) operator_key: Option<OperatorKey>,
 }
 
@@ -196,13 +209,33 @@ impl FromStr for OperatorKey {
 
     fn from_str(text: &str) -> Result<Self> {
         let path = Path::new(text);
-        let key = if path.is_file() { read(path)? } else { text.to_owned() };
+        let key = if path.is_file() { file::read_text(path)? } else { text.to_owned().into() };
 
         // The error does not quote the file, which may be the private key.
         let bytes = ByteString::from_text(key.trim()).context(
             "expected the 43 characters that `oncekey backup key` has printed, or a file with them",
         )?;
         Ok(Self(OperatorPublic::from_bytes(&bytes.0)?))
+    }
+}
+
+/// Parses an [`OperatorKey`]. Clap's own parser would print a wrong value, which may be the private
+/// key.
+#[derive(Clone)]
+struct OperatorKeyParser;
+
+impl TypedValueParser for OperatorKeyParser {
+    type Value = OperatorKey;
+
+    fn parse_ref(
+        &self,
+        _: &Command,
+        _: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<OperatorKey, clap::Error> {
+        value.to_string_lossy().parse().map_err(|error| {
+            clap::Error::raw(ErrorKind::ValueValidation, format!("--operator-key: {error}\n"))
+        })
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct HasAlarms;
 /// The code for a command that failed with `error`.
 pub(crate) fn code(error: &anyhow::Error) -> ExitCode {
     let start = error.downcast_ref::<StartError>();
-    let is_usage = error.is::<config::Error>()
+    let is_usage = error.downcast_ref::<config::Error>().is_some_and(|error| !error.is_transient)
         || error.is::<Usage>()
         || start.is_some_and(StartError::is_misconfiguration);
     let is_fault = matches!(error.downcast_ref(), Some(RunError::Fault(fault)) if !fault.is_transient)

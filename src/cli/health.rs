@@ -9,7 +9,8 @@ use clap::{Args, ValueHint};
 use oncekey_admin::http::Http;
 use oncekey_api::path;
 use oncekey_client::{http::Tls, internal::Connector};
-use oncekey_server::{Config, Overrides, tls::is_reachable};
+use oncekey_http::file;
+use oncekey_server::{Config, Overrides};
 
 /// This is shorter than the usual timeout of a container's health check, so that the command can
 /// say what is wrong before it is killed.
@@ -38,12 +39,12 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let config = Config::load(arguments.config.as_deref(), &Overrides::default())?;
     let path = if arguments.live { path::LIVEZ } else { path::READYZ };
 
-    let (scheme, connector) = match config.tls.node.filter(|_| is_reachable(config.admin)) {
+    let (scheme, connector) = match config.tls.node {
         None => ("http", Connector::new()),
         Some(files) => {
             let certificate = &files.own.certificate;
             let what = || certificate.display().to_string();
-            let pem = std::fs::read(certificate).with_context(what)?;
+            let pem = file::read(certificate)?;
             ("https", Connector::with_tls(Tls::pinned(&pem).with_context(what)?))
         }
     };

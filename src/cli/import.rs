@@ -1,14 +1,15 @@
 //! `oncekey import`.
 
-use std::{cell::Cell, fs::File, io::BufReader, path::PathBuf};
+use std::{cell::Cell, fs, io::BufReader, path::PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::import::{ImportMode, LineReport, import};
 use oncekey_api::{Problem, import::Imported};
 use oncekey_cli::{logging, output, progress::Progress};
+use oncekey_http::file;
 use oncekey_server::config::LogFormat;
-use oncekey_types::plural;
+use oncekey_types::{Escaped, plural};
 
 use crate::{credentials::Nodes, exit::LinesRefused};
 
@@ -46,9 +47,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 
     let Arguments { file: path, dry_run, nodes } = arguments;
     let admin = nodes.open()?;
-    let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+    let file = file::open(path)?;
 
-    let progress = Progress::new("bytes done", usize::try_from(file.metadata()?.len())?);
+    let progress = Progress::new("bytes done", usize::try_from(fs::metadata(path)?.len())?);
     let [new, earlier, refused] = [const { Cell::new(0u64) }; 3];
     let report = |LineReport { number, bytes, left_out, result }| {
         if left_out > 0 && result.is_ok() {
@@ -91,9 +92,9 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Formats the report of a refused line. The reason may quote the file, so the text is shortened,
-/// and its control characters are replaced.
+/// and its control characters are escaped.
 fn refusal(number: u64, problem: &Problem) -> String {
     let item = problem.extensions.pointer.as_deref().unwrap_or("/");
-    let text = format!("line {number}: {item}: {problem}").replace(char::is_control, " ");
-    text.chars().take(1000).collect()
+    let text: String = format!("line {number}: {item}: {problem}").chars().take(1000).collect();
+    Escaped(&text).to_string()
 }

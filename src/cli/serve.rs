@@ -11,7 +11,7 @@ use oncekey_cli::{logging, runtime, stderr};
 use oncekey_server::{Config, Draft, Overrides, Server};
 use oncekey_types::limits::{NODES_MAX, SHARDS_MAX};
 use rustix::process::{Resource, getrlimit};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit;
 
@@ -74,7 +74,12 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
+    // SIGHUP ends a process that has no handler, and a renewal may send it at any moment.
+    let runtime = runtime::new()?;
+    let hang_up = runtime.block_on(async { signal(SignalKind::hangup()) })?;
+
     stderr::never_block()?;
+    runtime::create_files_private();
     if let Some(parent) = arguments.parent {
         runtime::die_with(parent)?;
     }
@@ -92,8 +97,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         config.http.connections_max = possible;
     }
 
-    let runtime = runtime::new()?;
-    let served = runtime.block_on(serve(config));
+    let served = runtime.block_on(serve(config, hang_up));
     // Simply dropping the runtime would wait for its blocking threads, which never end if the disk
     // hangs.
     runtime.shutdown_timeout(THREADS_TIMEOUT);
@@ -116,10 +120,9 @@ pub(crate) fn possible_connections() -> Result<usize> {
 }
 
 /// Starts the node, and runs it until it fails or a signal stops it.
-async fn serve(config: Config) -> Result<()> {
+async fn serve(config: Config, mut hang_up: Signal) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
     let mut stop_signal = async move || {
         tokio::select! {
             _ = terminate.recv() => "SIGTERM",

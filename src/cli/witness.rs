@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueHint};
 use oncekey_admin::key_file;
 use oncekey_cli::{input::CaArgument, logging, output, runtime, stderr};
+use oncekey_http::file;
 use oncekey_server::{
     config::LogFormat,
     witness::{CONNECTIONS_MAX, Witness},
@@ -28,10 +29,11 @@ use crate::{
 /// Run a witness: cosign transparency logs, so that servers cannot show different logs to different
 /// clients.
 ///
-/// Any C2SP witness (c2sp.org/tlog-witness) works with Oncekey, but this one also checks every new
-/// log entry against all earlier ones. Run it on a machine that the operator of the servers does
-/// not control. It prints its public key when it starts. If its folder is lost, do not reuse the
-/// name: start a new witness, and replace the old one in tlog.policy_file and in clients.
+/// Any C2SP witness (c2sp.org/tlog-witness) with an Ed25519 key works with Oncekey, but this one
+/// also checks every new log entry against all earlier ones. Run it on a machine that the operator
+/// of the servers does not control. It prints its public key when it starts. If its folder is lost,
+/// do not reuse the name: start a new witness, and replace the old one in tlog.policy_file and in
+/// clients.
 ///
 /// With --operator-key, the witness automatically follows a cluster that was restored from a backup
 /// to its new log. Without that option, it needs a new policy after a restore.
@@ -83,8 +85,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let cosigner = Cosigner::new(name, &seed)
         .context("--name must be a server name, such as witness.example.net")?;
 
-    let text =
-        fs::read_to_string(policy).with_context(|| format!("cannot read {}", policy.display()))?;
+    let text = file::read_text(policy)?;
     let logs = Policy::of_logs(&text).with_context(|| policy.display().to_string())?;
     ensure!(
         !logs.logs().is_empty(),

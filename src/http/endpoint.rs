@@ -1,14 +1,14 @@
 //! Addresses of nodes.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::{fmt, net::IpAddr, str::FromStr, sync::Arc};
 
 use hyper::{Uri, http::uri::Scheme};
 use oncekey_api::signature::without_default_port;
 
 use crate::AttemptFailure;
 
-/// The URL of a load balancer or a node: `https://host:port`, `http://host:port`, or `host:port`,
-/// which means `http`.
+/// The URL of a load balancer or a node: `https://host:port`, `http://host:port`, or `host:port`.
+/// Without a scheme it means `https`, except for `localhost` and loopback addresses.
 ///
 /// With a scheme, the port is optional, and a path may follow. That path is put before the path of
 /// each request, so a reverse proxy must strip it.
@@ -65,14 +65,13 @@ impl FromStr for Endpoint {
 
         let has_scheme = parts.scheme.is_some();
         let is_https = match parts.scheme {
-            None => false,
+            None => {
+                !parts.authority.as_ref().is_some_and(|authority| is_loopback(authority.host()))
+            }
             Some(scheme) if scheme == Scheme::HTTP => false,
             Some(scheme) if scheme == Scheme::HTTPS => true,
             Some(_) => return Err(EndpointError::Scheme),
         };
-        if is_https && cfg!(not(any(feature = "tls", target_family = "wasm"))) {
-            return Err(EndpointError::WithoutTls);
-        }
 
         if parts.path_and_query.is_some_and(|path| path.query().is_some()) {
             return Err(EndpointError::Form);
@@ -89,6 +88,9 @@ impl FromStr for Endpoint {
             _ => return Err(EndpointError::Form),
         };
 
+        if is_https && cfg!(not(any(feature = "tls", target_family = "wasm"))) {
+            return Err(EndpointError::WithoutTls);
+        }
         Ok(Self { is_https, authority, prefix })
     }
 }
@@ -96,11 +98,21 @@ impl FromStr for Endpoint {
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { is_https, authority, prefix } = self;
+        let is_local = authority.rsplit_once(':').is_some_and(|(host, _)| is_loopback(host));
         match is_https {
             true => write!(f, "https://{authority}{prefix}"),
-            false if prefix.is_empty() => write!(f, "{authority}"),
+            false if is_local && prefix.is_empty() => write!(f, "{authority}"),
             false => write!(f, "http://{authority}{prefix}"),
         }
+    }
+}
+
+/// Whether `host`, without a port, is `localhost` or a loopback address.
+pub fn is_loopback(host: &str) -> bool {
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    match address {
+        Ok(address) => address.to_canonical().is_loopback(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
     }
 }
 
@@ -118,11 +130,23 @@ mod tests {
 
     #[cfg(feature = "tls")]
     #[test]
-    fn https_is_another_endpoint_of_the_same_node() {
+    fn without_a_scheme_only_this_machine_gets_plain_text() {
         let secure: Endpoint = "https://node.example:8443".parse().unwrap();
         assert_eq!(secure.to_string(), "https://node.example:8443");
         assert_eq!(secure.uri("/v1").unwrap(), "https://node.example:8443/v1");
-        assert_ne!("node.example:8443".parse(), Ok(secure.clone()));
+
+        for (text, is_https) in [
+            ("node.example:8443", true),
+            ("192.0.2.1:80", true),
+            ("localhost.example:80", true),
+            ("http://192.0.2.1:80", false),
+            ("localhost:443", false),
+            ("[::1]:8080", false),
+        ] {
+            let endpoint: Endpoint = text.parse().unwrap();
+            assert_eq!(endpoint.is_https, is_https, "{text}");
+            assert_eq!(endpoint.to_string().parse(), Ok(endpoint));
+        }
     }
 
     #[cfg(feature = "tls")]

@@ -39,6 +39,7 @@
 //! | `message`, `events`, `epochs` | build requests, read replies and check their epoch |
 //! | `signer`, `token` | authenticate requests |
 //! | `pool`, `race`, `connect`, `tcp`, `proxies`, `tls` | make connections; WebAssembly uses `fetch` |
+//! | `file`, `pem` | read tokens and certificates, also for nodes and operators' tools |
 //! | `link`, `metered` | measure the link, so that timeouts count only silence |
 //! | `one_attempt` | is a client without retries, for operators' tools and for nodes |
 //! | `runtime/` | has the clocks and tasks of tokio, or of JavaScript |
@@ -62,6 +63,7 @@ mod events;
 mod exchange;
 #[cfg(target_family = "wasm")]
 mod fetch;
+pub mod file;
 mod link;
 mod message;
 #[cfg(not(target_family = "wasm"))]
@@ -71,6 +73,8 @@ mod nodes;
 #[cfg(not(target_family = "wasm"))]
 mod one_attempt;
 mod outage;
+#[cfg(feature = "tls")]
+mod pem;
 mod pool;
 #[cfg(not(target_family = "wasm"))]
 mod proxies;
@@ -98,7 +102,7 @@ pub use config::{HttpConfig, HttpConfigError};
 use connect::{Connections, ReplyBody};
 #[cfg(not(target_family = "wasm"))]
 pub use connect::{Connector, Dial, Dialing, NodeConnection};
-pub use endpoint::{Endpoint, EndpointError};
+pub use endpoint::{Endpoint, EndpointError, is_loopback};
 #[cfg(target_family = "wasm")]
 use fetch::{Connections, Connector, ReplyBody};
 pub use network_error::NetworkError;
@@ -106,6 +110,8 @@ pub use oncekey_types::CallerId;
 pub use oncekey_x3dh::keys::OperatorPublic;
 #[cfg(not(target_family = "wasm"))]
 pub use one_attempt::{IdleConnections, OneAttemptClient, Resolve, SendError};
+#[cfg(feature = "tls")]
+pub use pem::{Pem, PemError};
 pub use signer::{Method, SignatureFields, Signer};
 #[cfg(not(target_family = "wasm"))]
 pub use tcp::TcpConnector;

@@ -14,16 +14,13 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature},
-    pki_types::{
-        CertificateDer, ServerName, UnixTime,
-        pem::{self, PemObject as _},
-    },
+    pki_types::{CertificateDer, ServerName, UnixTime},
     version::TLS13,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::NetworkError;
+use crate::{NetworkError, Pem, PemError};
 
 /// The size limit of the TLS records that we send. A node cannot read a record until all of it has
 /// arrived, so on a slow link a large record would look like silence to the node.
@@ -42,9 +39,9 @@ pub struct Tls {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The PEM is malformed, or has no certificate.
-    #[error("there are no certificates in PEM: {0}")]
-    Pem(pem::Error),
+    /// The PEM is malformed, has no certificate, or has other blocks.
+    #[error("it {0}")]
+    Pem(PemError),
     /// A certificate cannot be parsed as a trust anchor.
     #[error("a certificate cannot be used as an authority: {0}")]
     Authority(rustls::Error),
@@ -84,15 +81,19 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// [`TlsError::Pem`] if `pem` is malformed or has no certificate, and [`TlsError::Authority`]
-    /// if a certificate cannot be used as a trust anchor.
+    /// [`TlsError::Pem`] if `pem` is malformed or has anything but certificates, and
+    /// [`TlsError::Authority`] if a certificate cannot be used as a trust anchor.
     pub fn from_pem(pem: &[u8]) -> Result<Self, TlsError> {
+        let authorities = Pem::parse(pem).and_then(Pem::into_certificates);
+        Self::from_der(authorities.map_err(TlsError::Pem)?)
+    }
+
+    /// Like [`from_pem`](Self::from_pem), for certificates that are parsed already.
+    #[doc(hidden)]
+    pub fn from_der(authorities: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
-        for authority in CertificateDer::pem_slice_iter(pem) {
-            roots.add(authority.map_err(TlsError::Pem)?).map_err(TlsError::Authority)?;
-        }
-        if roots.is_empty() {
-            return Err(TlsError::Pem(pem::Error::NoItemsFound));
+        for authority in authorities {
+            roots.add(authority).map_err(TlsError::Authority)?;
         }
         Ok(Self::of(builder().with_root_certificates(roots)))
     }
@@ -104,7 +105,9 @@ impl Tls {
     ///
     /// [`TlsError::Pem`] if `pem` is malformed or has no certificate.
     pub fn pinned(pem: &[u8]) -> Result<Self, TlsError> {
-        let certificate = CertificateDer::from_pem_slice(pem).map_err(TlsError::Pem)?;
+        let certificates = Pem::parse(pem).map_err(TlsError::Pem)?.certificates;
+        let missing = TlsError::Pem(PemError::Missing("certificate"));
+        let certificate = certificates.into_iter().next().ok_or(missing)?;
         let algorithms = crypto_provider().signature_verification_algorithms;
         let verifier = Arc::new(PinnedCertificate { certificate, algorithms });
         Ok(Self::of(builder().dangerous().with_custom_certificate_verifier(verifier)))
@@ -254,6 +257,7 @@ debug_only!(Tls {});
 #[cfg(test)]
 mod tests {
     use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
+    use rustls::pki_types::pem::PemObject as _;
     use rustls::{HandshakeKind, ServerConfig, pki_types::PrivateKeyDer};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
     use tokio_rustls::TlsAcceptor;

@@ -2,13 +2,13 @@
 //!
 //! A source is asked before every attempt, so that a token can be renewed while a call is retried.
 
-use std::{fmt, fs, future::Future, path::PathBuf, pin::Pin, str::FromStr, sync::Arc};
+use std::{fmt, future::Future, path::PathBuf, pin::Pin, str::FromStr, sync::Arc};
 
 use hyper::header::{HeaderValue, InvalidHeaderValue};
 use oncekey_types::{debug_only, limits};
 use zeroize::Zeroizing;
 
-use crate::runtime::run_blocking;
+use crate::{file, runtime::run_blocking};
 
 /// A bearer token of the operator's account system (`docs/operate/tokens.md`). Parse it from 1 to
 /// 28,672 visible ASCII characters. It is erased when dropped, and `Debug` does not show it.
@@ -22,11 +22,11 @@ pub enum TokenError {
     #[error("the token is malformed")]
     Form,
     /// A [`TokenFile`] cannot be read.
-    #[error("the token cannot be read from {path}: {reason}", path = path.display())]
+    #[error("the token cannot be read from {path}: {reason}", path = file::name(path))]
     File {
         /// Where the token was expected.
         path: PathBuf,
-        /// The error of the operating system.
+        /// Why it cannot be read.
         reason: String,
     },
     /// The application's own source has failed, for this reason.
@@ -96,9 +96,9 @@ impl TokenSource for TokenFile {
         Box::pin(async move {
             let failed = |reason| TokenError::File { path: path.clone(), reason };
             let from = path.clone();
-            let read = run_blocking(move || fs::read_to_string(from)).await;
+            let read = run_blocking(move || file::read_text(&from)).await;
             let text = read.ok_or_else(|| failed("the runtime is shutting down".to_owned()))?;
-            let text = Zeroizing::new(text.map_err(|error| failed(error.to_string()))?);
+            let text = text.map_err(|error| failed(error.reason.to_string()))?;
             Ok(Arc::new(text.parse()?))
         })
     }
@@ -122,6 +122,8 @@ impl fmt::Debug for dyn TokenSource {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]

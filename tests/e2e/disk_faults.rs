@@ -27,6 +27,8 @@ const POOL: usize = 200;
 const DISK_MIB: usize = 96;
 /// Exit code of a node that met a fault of its disk.
 const FAULT: i32 = 3;
+/// Exit code after which a service manager restarts the node.
+const RESTART: i32 = 1;
 const OPERATOR_LINE: &str = "this node stops";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,8 +37,8 @@ async fn a_full_disk_stops_the_node_and_not_the_cluster() -> Result<()> {
     let disk = SmallDisk::mount()?;
     let cluster = small().shards(1).data_dir(NODE, disk.path().join("data")).start().await?;
     let filler = disk.path().join("filler");
-    with_disk_fault(cluster, "No space left", || fill(&filler), || Ok(fs::remove_file(&filler)?))
-        .await
+    let end = || Ok(fs::remove_file(&filler)?);
+    with_disk_fault(cluster, "space left", RESTART, || fill(&filler), end).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,7 +77,8 @@ async fn a_failed_sync_stops_the_node_and_not_the_cluster() -> Result<()> {
         .start()
         .await?;
     let begin = || Ok(fs::write(&trigger, [])?);
-    with_disk_fault(cluster, "Input/output error", begin, || Ok(fs::remove_file(&trigger)?)).await
+    with_disk_fault(cluster, "Input/output error", FAULT, begin, || Ok(fs::remove_file(&trigger)?))
+        .await
 }
 
 /// The node has one worker thread: a sync on it would block both responses and heartbeats.
@@ -128,6 +131,7 @@ async fn stall(dir: &Path, name: &str) -> Result<(Cluster, PathBuf)> {
 async fn with_disk_fault(
     mut cluster: Cluster,
     reason: &str,
+    code: i32,
     begin: impl Fn() -> Result<()>,
     end: impl Fn() -> Result<()>,
 ) -> Result<()> {
@@ -141,7 +145,7 @@ async fn with_disk_fault(
         Ok(cluster.exit_status(NODE)?.map_or_else(|| Seen::not_yet("it runs"), Seen::Done))
     })
     .await?;
-    ensure!(status.code() == Some(FAULT), "the node ended with {status}");
+    ensure!(status.code() == Some(code), "the node ended with {status}");
     let lines = operator_lines(&cluster)?;
     let [line] = &lines[..] else { bail!("not one line for the operator: {lines:#?}") };
     ensure!(line.contains(reason), "the line does not say why: {line}");

@@ -8,6 +8,7 @@ mod class;
 mod commands;
 mod compose;
 mod connection_flood;
+mod defaults;
 mod demo;
 mod device_commands;
 #[cfg(target_os = "linux")]

@@ -9,9 +9,14 @@ use oncekey_admin::{certificate::OperatorCertificate, http::Http};
 use oncekey_api::path;
 use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_harness::{Cluster, backups::awaiting_restore};
-use oncekey_local::wait::{self, Seen};
+use oncekey_local::{
+    Certs,
+    wait::{self, Seen},
+};
 use oncekey_types::NodeId;
+use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::Value;
+use time::OffsetDateTime;
 
 use crate::support::{LIMIT, program, small};
 
@@ -81,16 +86,25 @@ async fn operators_need_a_certificate_and_no_account_system() -> Result<()> {
     cluster.finish().await
 }
 
+/// An operator's certificate that was issued a year ago and has three days left, with its key.
+fn nearly_expired(certs: &Certs, cluster: &str) -> Result<String> {
+    let ca_key = KeyPair::from_pem(&fs::read_to_string(certs.file("ca-key.pem"))?)?;
+    let issuer = Issuer::from_ca_cert_pem(&fs::read_to_string(certs.ca())?, ca_key)?;
+    let mut params = CertificateParams::new([format!("operator.{cluster}.oncekey")])?;
+    params.not_after = OffsetDateTime::now_utc() + time::Duration::days(3);
+    params.not_before = params.not_after - time::Duration::days(365);
+    let key = KeyPair::generate()?;
+    Ok(params.signed_by(&key, &issuer)?.pem() + &key.serialize_pem())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_certificate_is_revoked_and_renewed_without_a_restart() -> Result<()> {
     let cluster = small().nodes(1).exposed().set("tls.reload_interval_ms", 50).start().await?;
     let certs = cluster.certs().context("no certificates")?;
     let dir = certs.file("").display().to_string();
     let name = cluster.status(NodeId(1)).await?.name;
-    for file in ["ann", "ben"] {
-        let create = format!("certs operator --dir {dir} --cluster {name} --days 3");
-        succeeds(&format!("{create} --file-name {file}")).await?;
-    }
+    succeeds(&format!("certs operator --dir {dir} --cluster {name} --file-name ben")).await?;
+    fs::write(certs.file("ann.pem"), nearly_expired(certs, &name)?)?;
     let tls = Tls::from_pem(&fs::read(certs.ca())?)?;
     let tls = OperatorCertificate::read(&[certs.file("ann.pem")])?.add_to(tls);
     let ann = Http::default().with_connector(Connector::with_tls(tls));

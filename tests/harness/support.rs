@@ -8,7 +8,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use hyper::Method;
-use oncekey_admin::http::Http;
 use oncekey_api::path;
 use oncekey_client::{
     handshake::{Client, NewDevice, SqliteKeyStore},
@@ -73,7 +72,7 @@ pub fn expect_log_line(cluster: &Cluster, node: NodeId, text: &str) -> Result<()
 /// What `node` serves at `/metrics`.
 pub async fn metrics(cluster: &Cluster, node: NodeId) -> Result<String> {
     let url = format!("{}{}", cluster.admin(node), path::METRICS);
-    let reply = Http::with_timeout(LIMIT).request(Method::GET, &url).await?;
+    let reply = cluster.http().clone().timeout(LIMIT).request(Method::GET, &url).await?;
     reply.expect_success()?;
     Ok(reply.text())
 }

@@ -77,6 +77,7 @@ async fn certificates_and_authorities_are_replaced_without_a_restart() -> Result
     // Nodes: both authorities, then new certificates, then the new authority alone.
     let both = old.file("both.pem");
     fs::write(&both, [fs::read(old.ca())?, fs::read(new.ca())?].concat())?;
+    cluster.operate_with(&new, &both)?;
     for node in cluster.nodes() {
         replace(&cluster, node, &old, &["both.pem"], &["ca.pem"])?;
         until_reloaded(&cluster, node, 1).await?;

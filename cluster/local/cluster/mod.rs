@@ -126,6 +126,22 @@ impl<R: NodeRecorder> Cluster<R> {
         format!("{scheme}://{public}")
     }
 
+    /// A client for the admin listeners, with the operator's certificate if they need one.
+    pub fn http(&self) -> &Http {
+        &self.http
+    }
+
+    /// Operates the nodes with the operator's certificate of `certs` from now on, and trusts the CAs
+    /// in the file `ca`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used.
+    pub fn operate_with(&mut self, certs: &Certs, ca: &Path) -> Result<()> {
+        self.http = certs.operator_client(ca)?;
+        Ok(())
+    }
+
     /// The certificates of the cluster, when it was built with [`tls`](crate::Builder::tls).
     pub fn certs(&self) -> Option<&Certs> {
         self.certs.as_ref()
@@ -181,7 +197,7 @@ impl<R: NodeRecorder> Cluster<R> {
 
     /// The URL of the admin listener of `node`.
     pub fn admin(&self, node: NodeId) -> String {
-        let scheme = if self.setup.exposed { "https" } else { "http" };
+        let scheme = if self.certs.is_some() { "https" } else { "http" };
         format!("{scheme}://{}", self.plan.nodes[&node].admin)
     }
 

@@ -90,9 +90,9 @@ podAnnotations: {}
 service:
   type: LoadBalancer
   annotations: {}
-  # Nodes without a quorum are not ready, but they still serve stale bundles to those who ask.
-  # Turn this off if no load balancer in front of the Service checks /healthz.
-  publishNotReadyAddresses: true
+  # Turn this on to serve stale bundles when no node has a quorum, and so none is ready. Pods that
+  # start or stop then get clients too, and each of those has to retry.
+  publishNotReadyAddresses: false
 
 peers:
   # How the regions reach each other's pods. Either way, ExternalDNS publishes the names POD.DOMAIN

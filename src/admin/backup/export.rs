@@ -18,7 +18,7 @@ use oncekey_state_machine::{
     command::DeviceInfo,
     state::Record,
 };
-use oncekey_types::{ByteString, Epoch, PreKeyKind, key};
+use oncekey_types::{ByteString, Epoch, PreKeyKind, escape_output, key};
 
 use crate::backup::{
     changes::CorrectedBackup,
@@ -73,9 +73,8 @@ pub async fn export(
             devices.sort_by_key(|device| device.first_installation);
             exported.users += u64::from(!devices.is_empty());
             for device in devices {
-                serde_json::to_writer(&mut out, &line(device, list.clone()))
-                    .map_err(io::Error::from)?;
-                out.write_all(b"\n")?;
+                let json = serde_json::to_string(&line(device, list.clone()));
+                writeln!(out, "{}", escape_output(&json.map_err(io::Error::from)?))?;
                 exported.devices += 1;
             }
         }

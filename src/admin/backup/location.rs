@@ -42,8 +42,9 @@ const CONCURRENT_PARTS: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LocationError {
-    #[error("{0:?} is not a location: use a folder, file://… or s3://bucket/…")]
-    Unknown(String),
+    /// The message does not quote it, because a URL may contain credentials.
+    #[error("the location must be a folder, file://… or s3://bucket/…, without credentials")]
+    Unknown,
     #[error("this program was built without support for object stores: enable the feature s3")]
     NoObjectStores,
     #[error("cannot use the folder {}", .dir.display())]
@@ -98,9 +99,9 @@ impl Location {
 
         let bucket = text.strip_prefix("s3://").and_then(|rest| {
             let (bucket, root) = rest.split_once('/').unwrap_or((rest, ""));
-            (!bucket.is_empty()).then_some((bucket, root))
+            (!bucket.is_empty() && !bucket.contains([':', '@'])).then_some((bucket, root))
         });
-        let (bucket, root) = bucket.ok_or_else(|| LocationError::Unknown(text.to_owned()))?;
+        let (bucket, root) = bucket.ok_or(LocationError::Unknown)?;
         Self::in_bucket(bucket, Path::from(root), text)
     }
 
@@ -456,8 +457,8 @@ mod tests {
         assert_eq!(folder_of("/var/backups"), Some("/var/backups".into()));
         assert_eq!(folder_of("file:///var/backups"), Some("/var/backups".into()));
         assert_eq!([folder_of("s3://bucket/x"), folder_of("s3:/bucket/x")], [None, None]);
-        assert!(matches!(Location::open("ftp://x"), Err(LocationError::Unknown(_))));
-        assert!(matches!(Location::open("s3://"), Err(LocationError::Unknown(_))));
-        assert!(matches!(Location::open(""), Err(LocationError::Unknown(_))));
+        assert!(matches!(Location::open("ftp://x"), Err(LocationError::Unknown)));
+        assert!(matches!(Location::open("s3://"), Err(LocationError::Unknown)));
+        assert!(matches!(Location::open(""), Err(LocationError::Unknown)));
     }
 }

@@ -13,7 +13,7 @@ use oncekey_admin::{
     backup::{self, Location, NextBackup, ReadFrom},
     key_file,
 };
-use oncekey_cli::{logging, output};
+use oncekey_cli::{logging, output, runtime};
 use oncekey_server::config::LogFormat;
 use oncekey_types::{BackupId, ByteString, TimestampMs};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
@@ -126,6 +126,7 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
 async fn take_backup(arguments: &Backup) -> Result<()> {
     let to = arguments.to.as_deref().context("--to LOCATION is required")?;
     let key = arguments.key.open()?;
+    runtime::create_files_private();
     let root = Location::create(to)?;
     let admin = arguments.nodes.open()?;
     let next = NextBackup::begin(&admin, &root, key.public(), now()).await?;

@@ -1,8 +1,7 @@
 //! `oncekey restore`.
 
 use std::{
-    fs::File,
-    io::{self, BufReader, IsTerminal as _},
+    io::{self, BufRead, BufReader, IsTerminal as _},
     path::{Path, PathBuf},
 };
 
@@ -12,6 +11,7 @@ use oncekey_admin::backup::{
     self, Changes, CorrectedBackup, CurrentDevices, Location, RecordedErasures, RecordsError,
 };
 use oncekey_cli::{logging, output};
+use oncekey_http::file;
 use oncekey_server::config::LogFormat;
 
 use super::erasures::{Records, UndoArgument};
@@ -134,9 +134,8 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn read<T>(path: &Path, parse: impl Fn(BufReader<File>) -> Result<T, RecordsError>) -> Result<T> {
-    let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-    parse(BufReader::new(file)).with_context(|| path.display().to_string())
+fn read<T>(path: &Path, parse: impl Fn(Box<dyn BufRead>) -> Result<T, RecordsError>) -> Result<T> {
+    parse(Box::new(BufReader::new(file::open(path)?))).with_context(|| path.display().to_string())
 }
 
 /// Prints what the restore leaves out, while the operator can still cancel.

@@ -6,7 +6,7 @@ use oncekey_client::{
     ContactCode, Messenger, SafetyNumber,
     qr::{self, Background},
 };
-use oncekey_types::ByteString;
+use oncekey_types::{ByteString, Escaped};
 use serde_json::json;
 
 use super::text::{CodeFormat, Output};
@@ -28,7 +28,7 @@ pub(super) async fn add(
 ) -> Result<()> {
     let code: ContactCode = code.parse()?;
     busy("asking a node", messenger.add_contact(user, &code)).await?;
-    output.show(format_args!("{} is a contact", user.escape_debug()), &json!({ "user": user }))
+    output.show(format_args!("{} is a contact", Escaped(user)), &json!({ "user": user }))
 }
 
 pub(super) async fn safety_number(
@@ -49,7 +49,8 @@ pub(super) async fn safety_number(
         text += "That is the number of the key in use. The servers offer another key, with this number:\n";
         text += &grouped(offered);
     }
-    text += &format!("{user} must see the same number. Compare it over another channel.\n");
+    text +=
+        &format!("{} must see the same number. Compare it over another channel.\n", Escaped(user));
     text += "If it matches, give it to `oncekey device verify`.";
 
     let json = json!({

@@ -6,7 +6,7 @@ use oncekey_client::{
     Messenger,
     qr::{self, Background},
 };
-use oncekey_types::ByteString;
+use oncekey_types::{ByteString, Escaped};
 use serde_json::json;
 
 use super::{
@@ -20,7 +20,8 @@ pub(super) async fn new(home: &Home<'_>, new: &New, output: Output) -> Result<()
     let messenger = home.create(new).await?;
     let address = messenger.address();
     let json = json!({ "user": address.user_id(), "device": address.device() });
-    output.show(format_args!("created {address}; next: `oncekey device sync`"), &json)
+    let address = address.to_string();
+    output.show(format_args!("created {}; next: `oncekey device sync`", Escaped(&address)), &json)
 }
 
 pub(super) async fn sync(messenger: &Messenger, output: Output) -> Result<()> {

@@ -6,25 +6,26 @@
 //! ```
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use oncekey_cli::{input, output};
+use oncekey_cli::output;
 use oncekey_client::{
-    Address, Config, DeviceId, Messenger, Preset, UserId,
+    Address, Config, DeviceId, Error, KeyStoreError, Messenger, Preset, UserId,
     config::TlogPolicy,
     handshake::{Client, SqliteKeyStore},
-    http::{self, HttpTransport, OperatorPublic, Tls, Token, TokenFile},
+    http::{self, HttpTransport, OperatorPublic, Tls, TlsError, Token, TokenFile},
 };
+use oncekey_http::{Pem, file};
 use oncekey_types::ByteString;
 use serde::{Deserialize, Serialize};
 
 use super::{
     args::{Arguments, New},
-    passphrase,
+    passphrase::{self, Candidates},
 };
 
 const DEVICE: &str = "device.json";
@@ -90,16 +91,28 @@ impl<'a> Home<'a> {
 
     pub(super) async fn open(&self) -> Result<Messenger> {
         let (address, nodes, config) = self.read()?;
-        let secret = passphrase::read_existing(self.passphrase_file)?;
-        let opened = Messenger::open(self.folder, secret, nodes, address, config);
-        opened.await.with_context(|| self.name())
+        let Candidates { plain, marked } = passphrase::read_existing(self.passphrase_file)?;
+        let opened = Messenger::open(self.folder, plain, nodes, address, config).await;
+        let opened = match (opened, marked) {
+            (Err(Error::Store(KeyStoreError::Locked)), Some(marked)) => {
+                let (address, nodes, config) = self.read()?;
+                Messenger::open(self.folder, marked, nodes, address, config).await
+            }
+            (opened, _) => opened,
+        };
+        opened.with_context(|| self.name())
     }
 
     /// Opens the device's handshake client without a messenger, for reading.
     pub(super) fn client(&self) -> Result<Client> {
         let (_, nodes, config) = self.read()?;
-        let secret = passphrase::read_existing(self.passphrase_file)?;
-        let store = SqliteKeyStore::open(self.folder, &secret);
+        let Candidates { plain, marked } = passphrase::read_existing(self.passphrase_file)?;
+        let store = match (SqliteKeyStore::open(self.folder, &plain), marked) {
+            (Err(KeyStoreError::Locked), Some(marked)) => {
+                SqliteKeyStore::open(self.folder, &marked)
+            }
+            (store, _) => store,
+        };
         let client = store.and_then(|store| Client::open(store, nodes));
         Ok(client.with_context(|| self.name())?.with_config(config))
     }
@@ -110,13 +123,13 @@ impl<'a> Home<'a> {
 
     fn read(&self) -> Result<(Address, HttpTransport, Config)> {
         let file = self.folder.join(DEVICE);
-        let text = match fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
+        let text = match file::read(&file) {
+            Err(error) if error.reason.kind() == io::ErrorKind::NotFound => bail!(
                 "there is no device in {}; create one with `oncekey device new`, or name another \
                  folder with --home or ONCEKEY_HOME",
                 self.folder.display()
             ),
-            text => text.with_context(|| file.display().to_string())?,
+            text => text?,
         };
 
         let Device { user, device, settings } =
@@ -146,7 +159,11 @@ impl<'a> Home<'a> {
         }
 
         let tls = match &settings.ca {
-            Some(ca) => Tls::from_pem(ca.as_bytes()).context("--ca")?,
+            // A stored file may also have keys, which an earlier release has let pass.
+            Some(ca) => {
+                let pem = Pem::parse(ca.as_bytes()).map_err(TlsError::Pem);
+                pem.and_then(|pem| Tls::from_der(pem.certificates)).context("--ca")?
+            }
             None => Tls::system(),
         };
         Ok(HttpTransport::with_tls(config, tls))
@@ -160,7 +177,7 @@ impl Settings {
 
         Ok(Self {
             endpoints: settings.endpoints.clone(),
-            ca: settings.ca.file.as_deref().map(input::read).transpose()?,
+            ca: settings.ca.file.as_deref().map(read_ca).transpose()?,
             operator_key: operator_key.map(|key| (*key.0.as_bytes()).into()),
             // Later commands read this file again, perhaps from another working directory.
             tlog_policy: tlog_policy.map(std::path::absolute).transpose()?,
@@ -175,9 +192,15 @@ impl Settings {
     }
 }
 
-fn read_policy(file: &Path) -> Result<TlogPolicy> {
-    let policy = input::read(file)?.parse();
-    policy.with_context(|| format!("the transparency log in {}", file.display()))
+fn read_ca(path: &Path) -> Result<String> {
+    let pem = file::read(path)?;
+    Tls::from_pem(&pem).with_context(|| path.display().to_string())?;
+    Ok(String::from_utf8_lossy(&pem).into_owned())
+}
+
+fn read_policy(path: &Path) -> Result<TlogPolicy> {
+    let policy = file::read_text(path)?.parse();
+    policy.with_context(|| format!("the transparency log in {}", path.display()))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use anyhow::{Context, Result, anyhow};
 use oncekey_cli::{logging, output::warn, progress::busy};
 use oncekey_client::{Error, Messenger};
 use oncekey_server::config::LogFormat;
+use oncekey_types::Escaped;
 
 pub(crate) use self::args::Arguments;
 use self::{
@@ -90,7 +91,7 @@ async fn act(messenger: &Messenger, action: &Action, output: Output) -> Result<(
         Action::Trust { command: Some(command) } => trust::decide(messenger, command, output).await,
         Action::Verify { user, digits } => {
             busy("asking a node", messenger.mark_verified(user, &digits.concat())).await?;
-            output.done(format_args!("{} is verified", user.escape_debug()))
+            output.done(format_args!("{} is verified", Escaped(user)))
         }
         Action::SafetyNumber { user, qr } => {
             contacts::safety_number(messenger, user, qr.format(), output).await

@@ -3,22 +3,32 @@
 
 use std::{env, fs, io, path::Path};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use oncekey_cli::output;
 use oncekey_client::{Passphrase, StoreSecret};
+use oncekey_http::file;
 use rpassword::prompt_password;
 
 use crate::exit::Usage;
 
 const VARIABLE: &str = "ONCEKEY_PASSPHRASE";
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The secrets with which a key store may be locked, given its passphrase.
+pub(super) struct Candidates {
+    pub(super) plain: StoreSecret,
+    /// The same after a byte order mark, which release 0.1.0 took from a file along with it.
+    pub(super) marked: Option<StoreSecret>,
+}
 
 /// Reads the passphrase of an existing key store.
-pub(super) fn read_existing(file: Option<&Path>) -> Result<StoreSecret> {
+pub(super) fn read_existing(file: Option<&Path>) -> Result<Candidates> {
     let passphrase = match configured(file)? {
         Some(passphrase) => passphrase,
         None => ask()?,
     };
-    secret(passphrase)
+    let marked = secret([BYTE_ORDER_MARK.to_string().as_str(), &passphrase].concat()).ok();
+    Ok(Candidates { plain: secret(passphrase)?, marked })
 }
 
 /// Reads a new passphrase. On the terminal, it must be entered twice.
@@ -44,7 +54,12 @@ fn configured(file: Option<&Path>) -> Result<Option<String>> {
         return first_line(file).map(Some);
     }
     let Some(value) = env::var_os(VARIABLE) else { return Ok(None) };
-    value.into_string().map(Some).map_err(|_| anyhow!("{VARIABLE} is not UTF-8"))
+    let mut passphrase = value.into_string().map_err(|_| anyhow!("{VARIABLE} is not UTF-8"))?;
+    // `$(cat FILE)` keeps the byte order mark of a file.
+    if passphrase.starts_with(BYTE_ORDER_MARK) {
+        passphrase.remove(0);
+    }
+    Ok(Some(passphrase))
 }
 
 fn ask() -> Result<String> {
@@ -78,9 +93,7 @@ fn prompt(label: &str) -> Result<String> {
     })
 }
 
-fn first_line(file: &Path) -> Result<String> {
-    let mut text = fs::read_to_string(file)
-        .with_context(|| format!("the passphrase file {}", file.display()))?;
-    text.truncate(text.lines().next().map_or(0, str::len));
-    Ok(text)
+fn first_line(path: &Path) -> Result<String> {
+    let text = file::read_text(path).context("--passphrase-file")?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }

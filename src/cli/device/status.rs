@@ -4,7 +4,7 @@ use anyhow::Result;
 use oncekey_api::Code;
 use oncekey_cli::progress::busy;
 use oncekey_client::handshake::error::WriteError;
-use oncekey_types::{PreKeyKind, plural};
+use oncekey_types::{Escaped, PreKeyKind, plural};
 use serde_json::json;
 
 use super::{
@@ -18,6 +18,7 @@ pub(super) async fn run(home: &Home<'_>, output: Output) -> Result<()> {
     let address = client.address();
     let mut json = json!({ "user": client.user(), "device": address.device(), "registered": null });
 
+    let address = Escaped(&address.to_string()).to_string();
     let report = match busy("asking a node", client.status()).await {
         Err(WriteError::Call(error))
             if error.refusal().is_some_and(|problem| {

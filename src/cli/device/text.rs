@@ -8,6 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 pub(super) use oncekey_api::diagnosis::age;
 use oncekey_client::Verification;
+use oncekey_types::escape_output;
 use serde_json::{Value, json};
 
 /// Prints the result of a command, as text or JSON.
@@ -22,7 +23,10 @@ impl Output {
     pub(super) fn show(self, text: impl Display, json: &Value) -> Result<()> {
         let text: &dyn Display = if self.json { json } else { &text };
         let mut out = io::stdout().lock();
-        writeln!(out, "{text}").and_then(|()| out.flush()).context("standard output")
+        let text = text.to_string();
+        writeln!(out, "{}", escape_output(&text))
+            .and_then(|()| out.flush())
+            .context("standard output")
     }
 
     /// Reports the success of a command that has no result. In JSON, that is an empty object.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueHint};
-use oncekey_client::http::Tls;
+use oncekey_http::{Tls, file};
 
 /// The certificate authorities that a command trusts.
 #[derive(Debug, Args)]
@@ -22,14 +22,5 @@ pub struct CaArgument {
 /// Fails if the file cannot be read, or has no usable certificates.
 pub fn tls(ca: Option<&Path>) -> Result<Tls> {
     let Some(ca) = ca else { return Ok(Tls::system()) };
-    Tls::from_pem(read(ca)?.as_bytes()).with_context(|| ca.display().to_string())
-}
-
-/// Reads a text file.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read or is not UTF-8. The error names the file.
-pub fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    Tls::from_pem(&file::read(ca)?).with_context(|| ca.display().to_string())
 }

@@ -1,5 +1,8 @@
 //! What commands print, and files that they create. A closed pipe (`oncekey config | head -1`) is
 //! not an error.
+//!
+//! Nothing that is printed here can control the terminal. A name must also be
+//! [`Escaped`](oncekey_types::Escaped), so that it cannot begin a line of its own.
 
 use std::{
     fmt::Display,
@@ -10,17 +13,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use oncekey_types::escape_output;
 
 use crate::stderr::Stderr;
 
 /// Prints a line on standard output.
 pub fn line(text: impl Display) {
-    let _ = writeln!(io::stdout(), "{text}");
+    let _ = writeln!(io::stdout(), "{}", escape_output(&text.to_string()));
 }
 
 /// Prints a line on standard error.
 pub fn warn(text: impl Display) {
-    let _ = Stderr.write_all(format!("{text}\n").as_bytes());
+    let _ = Stderr.write_all(escape_output(&format!("{text}\n")).as_bytes());
 }
 
 /// Creates a file with the Unix permissions `mode`, writes `bytes`, and syncs it.

@@ -3,7 +3,10 @@
 use std::{future::Future, num::NonZero};
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::{
+    fs::Mode,
+    process::{Resource, Rlimit, getrlimit, setrlimit, umask},
+};
 
 /// The environment variable that sets tokio's number of worker threads.
 const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
@@ -48,6 +51,12 @@ pub fn raise_open_files_limit() {
             return;
         }
     }
+}
+
+/// Makes all files and folders that this process creates from now on private to its user, including
+/// those that libraries create. Data and backups show users' names, and who has contacted whom.
+pub fn create_files_private() {
+    umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Disables core dumps, because the memory of this process contains keys and tokens.

@@ -2,7 +2,7 @@
 
 use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, FindingSeverity, LogState, age};
 use oncekey_cli::table::Table;
-use oncekey_types::{DeviceId, UnixSeconds, UserId};
+use oncekey_types::{DeviceId, Escaped, UnixSeconds, UserId};
 
 /// Formats a diagnosis: first the verdict and the findings, then the devices, pools, rate limits
 /// and account on which they are based.
@@ -20,14 +20,10 @@ pub(super) fn text(diagnosis: &Diagnosis, sender: Option<&UserId>) -> String {
     parts.join("\n\n")
 }
 
-/// The user's name without control characters, because users choose their names and the output goes
+/// The user's name with escaped control characters, because users choose their names and the output goes
 /// to a terminal.
 pub(super) fn name(user: &UserId) -> String {
-    printable(user.as_str())
-}
-
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    Escaped(user.as_str()).to_string()
 }
 
 /// Summarizes whether senders can reach the user, as the rest of a sentence that begins with the
@@ -64,7 +60,7 @@ fn finding(finding: &Finding) -> String {
         FindingSeverity::Note => "note",
     };
     let device = finding.device.map(|device| format!("device {device}: ")).unwrap_or_default();
-    printable(&format!("{severity}: {device}{} [{}]", finding.detail, finding.kind))
+    format!("{severity}: {device}{} [{}]", Escaped(&finding.detail), Escaped(&finding.kind))
 }
 
 fn devices(diagnosis: &Diagnosis) -> Table {

@@ -241,7 +241,8 @@ impl Policy {
 /// Parses the key in `text` and the optional `url` of a log or a witness. The key must differ from
 /// those of the `earlier` parties. An error is the reason for a [`PolicyError`].
 fn parse_party(text: &str, url: &[&str], role: Role, earlier: &[Party]) -> Result<Party, String> {
-    let key: VerifierKey = text.parse().map_err(|invalid| format!("{text}: {invalid}"))?;
+    // The error does not quote the text, which may be a private key.
+    let key: VerifierKey = text.parse().map_err(|invalid| format!("{invalid}"))?;
     let role_of_key = if key.is_witness() { Role::Witness } else { Role::Log };
     if role_of_key != role {
         return Err(format!("{text} is a key of the wrong type"));

@@ -22,6 +22,7 @@ mod access_key;
 mod backup;
 mod bytes;
 mod debug;
+mod escaped;
 mod ids;
 pub mod key;
 mod kind;
@@ -38,6 +39,7 @@ mod time;
 pub use access_key::{AccessKey, AccessKeyHash, HashedAccessKey};
 pub use backup::{BackupId, InvalidBackupId};
 pub use bytes::ByteString;
+pub use escaped::{Escaped, escape_output};
 pub use ids::{
     DeviceId, Epoch, InstallationId, LogIndex, NodeId, OneTimePreKeyId, Seq, ShardId,
     SignalRegistrationId, SignedPreKeyId,

@@ -151,8 +151,9 @@ pub const KEY_SET_MAX_BYTES: usize = 512 * 1024;
 pub const REPORT_COUNT_MAX: u32 = 10_000;
 /// Devices whose last report a node tracks. Above this limit, the oldest is dropped.
 pub const REPORTERS_MAX: usize = 64 * 1024;
-/// Length of a file of certificates or keys in bytes.
-pub const PEM_MAX_BYTES: usize = 256 * 1024;
+/// Length in bytes of a file of settings, certificates or keys. A bundle of all public CAs fits,
+/// even with the text of each certificate.
+pub const FILE_MAX_BYTES: usize = 2 * 1024 * 1024;
 /// Callers whose rate limits a node tracks. A caller is a user with a token, or a device.
 pub const CALLERS_REMEMBERED_MAX: usize = 64 * 1024;
 /// Signatures of requests that a node recognizes when they are replayed.

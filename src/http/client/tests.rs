@@ -357,7 +357,7 @@ async fn calls_stay_with_the_node_that_has_answered_and_return_to_the_first_afte
 fn pipe() -> (HttpTransport, DuplexStream) {
     let (connection, node) = duplex(1024);
     let config =
-        HttpConfig::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+        HttpConfig::new(vec!["http://node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
     let connection = Mutex::new(Some(connection));
     let dial = Arc::new(DialFn(move || connection.lock().take().unwrap()));
     (HttpTransport::with_dial(config.unwrap(), dial), node)
@@ -446,7 +446,7 @@ fn busy(delay: Duration) -> Arc<dyn Dial> {
 
 fn without_pauses() -> HttpConfig {
     let config =
-        HttpConfig::new(vec!["node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
+        HttpConfig::new(vec!["http://node-1:80".parse().unwrap()], CallerId::new("alice").unwrap());
     let backoff = Backoff { first: Duration::ZERO, cap: Duration::ZERO };
     HttpConfig { backoff, ..config.unwrap() }
 }

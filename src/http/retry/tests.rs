@@ -23,7 +23,7 @@ fn ms(millis: u64) -> Duration {
 }
 
 fn endpoints(nodes: &str) -> Vec<Endpoint> {
-    nodes.chars().map(|node| format!("{node}:80").parse().unwrap()).collect()
+    nodes.chars().map(|node| format!("http://{node}:80").parse().unwrap()).collect()
 }
 
 /// Parses `node=result`.
@@ -43,7 +43,7 @@ fn attempt(text: &str) -> Attempt {
         status => Some(AttemptFailure::Status(status.parse().unwrap())),
     };
     let took = if result == "timeout" { QUORUM_SEARCH } else { Duration::ZERO };
-    Attempt { endpoint: format!("{node}:80"), failure, took }
+    Attempt { endpoint: format!("http://{node}:80"), failure, took }
 }
 
 fn three(attempts: &str) -> Given {

@@ -59,15 +59,12 @@ impl Draft {
         // node's own certificate unless it has a separate one.
         let own = node_files.as_ref().map(|files| files.as_ref().map(|files| &files.own));
         if let Some(public) = public {
+            let serves = |files| {
+                with_tls(public, files, &inspect::server(files, advertised_public.as_deref()))
+            };
             match (&public_files, own) {
-                (Ok(Some(files)), _) => {
-                    report("clients", with_tls(public, files, &inspect::server(files)));
-                    report("clients", check_host(files, advertised_public.as_deref()));
-                }
-                (Ok(None), Ok(Some(own))) if is_reachable(public) => {
-                    report("clients", with_tls(public, own, &[]));
-                    report("clients", check_host(own, advertised_public.as_deref()));
-                }
+                (Ok(Some(files)), _) => report("clients", serves(files)),
+                (Ok(None), Ok(Some(own))) if is_reachable(public) => report("clients", serves(own)),
                 (Ok(None), Ok(_)) => report("clients", without_tls(public)),
                 _ => {}
             }
@@ -76,7 +73,7 @@ impl Draft {
         if let Some(admin) = admin
             && let Ok(own) = own
         {
-            match own.filter(|_| is_reachable(admin)) {
+            match own {
                 Some(own) => report("operators", with_tls(admin, own, &[])),
                 None => report("operators", without_tls(admin)),
             }
@@ -139,21 +136,6 @@ fn log(tlog: &Tlog) -> String {
     format!("{}, with {}", tlog.name, plural(witnesses, "witness"))
 }
 
-/// Checks that clients accept a certificate at the `advertised` address, if that is known.
-fn check_host(files: &CertificateFiles, advertised: Option<&str>) -> Vec<Result<String, String>> {
-    let mut results = Vec::new();
-    if let Some(advertised) = advertised
-        && inspect::lacks_host(files, advertised)
-    {
-        results.push(Err(format!(
-            "{} is not valid for the advertised address {advertised}, so clients would refuse it: add \
-             that host to the certificate, or set advertise.public to one of its names",
-            files.certificate.display()
-        )));
-    }
-    results
-}
-
 /// Checks the listener for other nodes. They verify the node id in its certificate, so the host
 /// name need not match.
 fn peers(
@@ -178,12 +160,10 @@ fn with_tls(
 ) -> Vec<Result<String, String>> {
     let path = files.certificate.display();
     let now = Clock::system().now().to_seconds();
-    let description = inspect::names_and_expiry(files).ok().map(|(names, expires)| {
-        let left_s = expires.0.checked_sub(now.0);
-        let left_s = left_s.ok_or_else(|| format!("{address} with TLS, but {path} has expired"))?;
+    let description = inspect::names_and_expiry(files).ok().and_then(|(names, expires)| {
         let names = names.join(", ");
-        let days = plural(left_s / DAY_S, "day");
-        Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}"))
+        let days = plural(expires.0.checked_sub(now.0)? / DAY_S, "day");
+        Some(Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}")))
     });
 
     description.into_iter().chain(faults.iter().map(|fault| Err(fault.to_string()))).collect()

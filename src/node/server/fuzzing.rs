@@ -9,6 +9,7 @@ use axum::{
     routing::any,
 };
 use oncekey_api::{Problem, keys, path};
+use oncekey_http::{Pem, PemError};
 use oncekey_state_machine::command;
 use oncekey_types::{DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::AuthenticationPublic;
@@ -34,7 +35,7 @@ use crate::{
     },
     keys::{check, key_package::KeyPackage, publish, signature_key::SignatureKey},
     limits::addresses::ClientAddress,
-    tls::{LoadError, files, name::node_of, peers::Verifiers},
+    tls::{files, name::node_of, peers::Verifiers},
 };
 pub use crate::{limits::addresses::forwarded_client as client, telemetry::trace::traceparent};
 
@@ -219,15 +220,17 @@ const FILE: &str = "fuzz.pem";
 /// # Errors
 ///
 /// Fails if `pem` is not a usable certificate chain.
-pub fn certificates(pem: &[u8]) -> Result<Chain, LoadError> {
-    files::chain(Path::new(FILE), pem).map(|(chain, _)| chain)
+pub fn certificates(pem: &[u8]) -> Result<Chain, PemError> {
+    let chain = Pem::parse(pem)?.into_certificates()?;
+    files::validity(Path::new(FILE), &chain).map_err(|_| PemError::Damaged(1))?;
+    Ok(chain)
 }
 
 /// # Errors
 ///
 /// Fails if `pem` has no usable private key.
-pub fn private_key(pem: &[u8]) -> Result<(), LoadError> {
-    files::private_key(Path::new(FILE), pem).map(drop)
+pub fn private_key(pem: &[u8]) -> Result<(), PemError> {
+    Pem::parse(pem)?.keys.first().map(drop).ok_or(PemError::Missing("private key"))
 }
 
 pub struct TrustedCas {
@@ -239,9 +242,9 @@ impl TrustedCas {
     /// Trusts the CA certificates in `authorities`, except for the certificates in `revoked`; none
     /// when either is invalid.
     pub fn new(authorities: &[u8], revoked: Option<&[u8]>, cluster: &str) -> Option<Self> {
-        let roots = files::authorities(Path::new(FILE), authorities).ok()?;
+        let roots = files::authorities(Path::new(FILE), Pem::parse(authorities).ok()?).ok()?;
         let revoked =
-            revoked.map(|pem| files::revocations(Path::new(FILE), pem)).transpose().ok()?;
+            revoked.map(|pem| Pem::parse(pem)?.into_revocation_lists()).transpose().ok()?;
         let verifiers = Verifiers::new(roots, revoked.unwrap_or_default(), cluster).ok()?;
         Some(Self { verifiers, cluster: cluster.to_owned() })
     }

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use axum::Router;
 use futures_util::future::BoxFuture;
 use oncekey_raft::{
-    Fault, Node,
+    Fault, Node, NodeConfig,
     environment::{Network, throttle::Throttle},
 };
 use tokio::{
@@ -23,7 +23,7 @@ use crate::{
     app::App,
     auth::{Authenticator, KeysError, RequiredAuth},
     background::{failures, reload, tlog},
-    config::{Auth, Config},
+    config::{Auth, Config, shared},
     http::{client, listener::HttpListener, timeouts::Timeouts},
     limits::addresses::Addresses,
     routes::{operations::OPERATIONS, router},
@@ -66,10 +66,13 @@ impl StartError {
         matches!(self, Self::Node(error) if error.is_fault())
     }
 
-    /// Whether the configuration is invalid, or names a certificate or a data folder that does not
-    /// fit. A restart will fail too.
+    /// Whether the configuration is invalid, or names the certificate or the data folder of another
+    /// node. A restart will fail too.
     pub fn is_misconfiguration(&self) -> bool {
-        matches!(self, Self::Certificate(_) | Self::Node(oncekey_raft::StartError::Config(_)))
+        match self {
+            Self::Certificate(error) => error.is_foreign,
+            other => matches!(other, Self::Node(oncekey_raft::StartError::Config(_))),
+        }
     }
 }
 
@@ -122,7 +125,10 @@ impl Server {
 
     async fn start_unboxed(mut config: Config) -> Result<Self, StartError> {
         let tracing = tracing(&mut config)?;
-        let certificates = Certificates::load(&config.tls, config.node.node, &config.node.cluster)?;
+        let NodeConfig { node: id, cluster, me, .. } = &config.node;
+        let certificates =
+            Certificates::load(&config.tls, *id, cluster, config.public, &me.public)?;
+        config.node.shared_settings.extend(shared::of_certificates(&certificates));
         if let Some(peer_security) = certificates.peer_security() {
             config.node.environment.peer_security = peer_security;
         }
@@ -138,7 +144,7 @@ impl Server {
         let addresses = Arc::new(Addresses::new(config.addresses.clone()));
         let required = RequiredAuth {
             clients: config.auth != Auth::Open,
-            operators: is_reachable(config.admin),
+            operators: config.tls.node.is_some() || is_reachable(config.admin),
         };
         let authenticator = Authenticator::start(&config, &node).await?;
         let limits = [&addresses.limits(), authenticator.limits()].concat();
@@ -178,7 +184,7 @@ impl Server {
             ..listener(&config, &app, public_router)
         };
         let for_operators = HttpListener {
-            tls: app.certificates.for_operators(config.admin),
+            tls: app.certificates.for_operators(),
             connections_max: ADMIN_CONNECTIONS_MAX,
             ..listener(&config, &app, router::admin(Arc::clone(&app)))
         };

@@ -128,7 +128,7 @@ pub mod http {
     #[cfg(not(target_family = "wasm"))]
     pub use oncekey_http::{Dial, Dialing, NodeConnection};
     #[cfg(feature = "tls")]
-    pub use oncekey_http::{Tls, TlsError};
+    pub use oncekey_http::{PemError, Tls, TlsError};
 }
 
 /// The types of the fields of [`Config`]. Most applications use a [`Preset`] and need none of them.

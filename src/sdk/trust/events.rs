@@ -6,11 +6,11 @@
 use std::{fmt, mem::discriminant};
 
 use oncekey_tlog::{Listed, Proof};
-use oncekey_types::{DeviceId, Seq, TimestampMs, UserId, debug_only};
+use oncekey_types::{DeviceId, Escaped, Seq, TimestampMs, UserId, debug_only};
 use oncekey_x3dh::{SafetyNumber, keys::AccountPublic};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::{Escaped, encoding};
+use crate::protocol::encoding;
 
 /// A change of a user's keys. `Display` gives a sentence in English.
 #[derive(Clone)]

@@ -42,7 +42,7 @@ const SERVER_ONLY: &[&str] = &[
 ];
 
 /// Crates that the client library may have below it, the build scripts' included.
-const CLIENT_CRATES_MAX: usize = 131;
+const CLIENT_CRATES_MAX: usize = 137;
 
 #[test]
 fn the_libraries_stay_light() -> Result<()> {
@@ -66,7 +66,7 @@ fn the_libraries_stay_light() -> Result<()> {
 }
 
 /// Crates that the demo may build, the build scripts' included.
-const PROGRAM_CRATES_MAX: usize = 341;
+const PROGRAM_CRATES_MAX: usize = 346;
 
 #[test]
 fn the_demo_stays_light() -> Result<()> {

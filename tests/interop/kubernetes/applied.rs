@@ -60,10 +60,37 @@ async fn kubernetes_accepts_the_chart_and_spreads_the_nodes_over_zones() -> Resu
     plane.shell(&format!("{upgrade} --set config.log.format=text")).await?;
     ensure!(plane.get("statefulset/node").await?["spec"]["template"] != before);
 
+    upgrades_spare_the_quorum(&plane, &upgrade).await?;
+
     // A restore begins with empty nodes, but the witness must keep its key.
     plane.shell(&documented("helm uninstall")?).await?;
     let claims = plane.kubectl("get pvc --output=name").await?;
     ensure!(claims.trim() == "persistentvolumeclaim/data-witness-0", "these remain: {claims}");
+    Ok(())
+}
+
+/// While a node is down, an `upgrade` stops no other, but can still reach the one that is down.
+async fn upgrades_spare_the_quorum(plane: &ControlPlane, upgrade: &str) -> Result<()> {
+    // No kubelet runs, so pods are ready only when we say so.
+    let set_ready = async |pod: &str| {
+        let ready = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
+        plane.until(&format!("patch pod/{pod} --subresource=status --patch={ready}")).await
+    };
+    let strategy = async || -> Result<Value> {
+        Ok(plane.get("statefulset/node").await?["spec"]["updateStrategy"]["type"].take())
+    };
+
+    set_ready("node-102").await?;
+    plane.shell(&format!("{upgrade} --set config.log.format=text,files.crl=newer")).await?;
+    refuses(plane, upgrade, "node-101 is not ready").await?;
+
+    plane.shell(&documented("kubectl annotate")?).await?;
+    plane.shell(upgrade).await?;
+    ensure!(strategy().await? == "OnDelete");
+
+    set_ready("node-101").await?;
+    plane.shell(upgrade).await?;
+    ensure!(strategy().await? == "RollingUpdate");
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use super::{
     container::Container,
 };
 
-const EXTERNAL_NAME: &str = "external-dns.alpha.kubernetes.io/hostname";
+const EXTERNAL_NAME: &str = "external-dns.kubernetes.io/hostname";
 
 /// How a running pod is reached.
 struct Endpoint {

@@ -298,8 +298,8 @@ impl Clients {
     }
 
     fn config(&self, endpoints: &[String], caller: CallerId) -> Result<HttpConfig> {
-        let endpoints = endpoints.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
-        let mut config = HttpConfig::new(endpoints, caller)?;
+        let endpoints = endpoints.iter().map(|address| format!("http://{address}").parse());
+        let mut config = HttpConfig::new(endpoints.collect::<Result<_, _>>()?, caller)?;
         config.attempt_timeout = ATTEMPT_TIMEOUT + ATTEMPT_ROUND_TRIPS * self.plan.round_trip_max();
         if !self.shared.registered.load(Ordering::Relaxed) {
             config.attempt_timeout += UPLOAD_TIME;

@@ -39,6 +39,16 @@ helm.sh/chart: {{ $root.Chart.Name }}-{{ $root.Chart.Version }}
 {{- join " " $hosts }}
 {{- end }}
 
+{{/* The annotations for ExternalDNS, which reads another prefix since version 0.22. Takes a dict of them. */}}
+{{- define "oncekey.externalDns" -}}
+{{- $annotations := dict }}
+{{- range $key, $value := . }}
+{{- $_ := set $annotations (print "external-dns.kubernetes.io/" $key) $value }}
+{{- $_ := set $annotations (print "external-dns.alpha.kubernetes.io/" $key) $value }}
+{{- end }}
+{{- toYaml $annotations }}
+{{- end }}
+
 {{/* Not empty if this region runs a witness. */}}
 {{- define "oncekey.hasWitness" -}}
 {{- if and .Values.tlog.policy (has .Values.region .Values.witness.regions) }}true{{ end }}

@@ -6,7 +6,7 @@ metadata:
   name: oncekey
   namespace: {{ .Release.Namespace }}
   labels: {{- include "oncekey.labels" (list . "node") | nindent 4 }}
-  {{- $name := dict "external-dns.alpha.kubernetes.io/hostname" $region.host }}
+  {{- $name := include "oncekey.externalDns" (dict "hostname" $region.host) | fromYaml }}
   annotations: {{- mergeOverwrite $name .Values.service.annotations | toYaml | nindent 4 }}
 spec:
   type: {{ .Values.service.type }}
@@ -28,10 +28,9 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "oncekey.labels" (list . "node") | nindent 4 }}
   {{- if eq .Values.peers.via "PodIP" }}
+  # A pod that restarts gets another address, so its name must not be cached for long.
   annotations:
-    external-dns.alpha.kubernetes.io/hostname: {{ $region.domain }}
-    # A pod that restarts gets another address.
-    external-dns.alpha.kubernetes.io/ttl: "10"
+    {{- include "oncekey.externalDns" (dict "hostname" $region.domain "ttl" "10") | nindent 4 }}
   {{- end }}
 spec:
   clusterIP: None
@@ -55,7 +54,7 @@ metadata:
   name: {{ $pod }}
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "oncekey.labels" (list $ $component) | nindent 4 }}
-  {{- $name := dict "external-dns.alpha.kubernetes.io/hostname" (printf "%s.%s" $pod $region.domain) }}
+  {{- $name := include "oncekey.externalDns" (dict "hostname" (printf "%s.%s" $pod $region.domain)) | fromYaml }}
   annotations: {{- merge $name $.Values.peers.annotations | toYaml | nindent 4 }}
 spec:
   type: LoadBalancer

@@ -2,7 +2,11 @@
 //! If the output is redirected, the status is printed as an ordinary line whenever nothing else has
 //! been printed for a while.
 
-use std::{fmt::Display, time::Duration};
+use std::{
+    fmt::Display,
+    io::{self, Write as _},
+    time::Duration,
+};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use oncekey_cli::output;
@@ -49,7 +53,9 @@ impl Screen {
         if self.0.is_hidden() {
             self.say(format!("\n{heading}"));
         } else {
-            self.say(format!("\n\x1b[1m{heading}\x1b[0m"));
+            // `output` would escape the control characters.
+            self.0.suspend(|| drop(writeln!(io::stdout(), "\n\x1b[1m{heading}\x1b[0m")));
+            self.0.reset_elapsed();
         }
     }
 

@@ -16,13 +16,21 @@ pub struct Fault {
 
 impl Fault {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into().into(), is_transient: false }
+        let message = message.into();
+        Self { is_transient: is_disk_full(&message), message: message.into() }
     }
 
     /// A fault that a restart may clear.
     pub(crate) fn transient(message: impl Into<String>) -> Self {
         Self { is_transient: true, ..Self::new(message) }
     }
+}
+
+/// Whether `message` reports a full disk. A cleanup may free space at any moment, so the node should
+/// be restarted. We match words, because openraft and the engines pass on only the text of an error.
+pub(crate) fn is_disk_full(message: &str) -> bool {
+    let message = message.to_lowercase();
+    message.contains("no space left") || message.contains("quota exceeded")
 }
 
 /// Keeps the first fault of a node.

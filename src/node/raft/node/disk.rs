@@ -1,6 +1,13 @@
 //! What a node has on disk: its identity, the log and the state. Only one process can open it.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use oncekey_storage::{
     disk::{Disk, DiskSpace, LockError, RealDisk},
@@ -100,6 +107,14 @@ fn open(
     }
     .map_err(|error| StartError::State(chain(&error)))?;
 
+    if matches!(config.environment.disks, Disks::Folder) {
+        for folder in ["log", "state"].map(|name| dir.join(name)) {
+            if let Err(error) = close_to_others(&folder) {
+                tracing::warn!(%error, folder = %folder.display(), "other accounts can read users");
+            }
+        }
+    }
+
     let gauge = DiskGauge {
         folder: dir.clone(),
         simulated: match &config.environment.disks {
@@ -113,6 +128,16 @@ fn open(
     };
     let integrity = Arc::new(IntegrityRegistry::new(faults.clone()));
     Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, gauge, integrity })
+}
+
+/// Takes all rights in `folder` from accounts that are neither its owner nor in its group. The files
+/// show who has fetched whose keys, and may have been created with any permissions.
+fn close_to_others(folder: &Path) -> io::Result<()> {
+    let mode = fs::metadata(folder)?.permissions().mode();
+    if mode & 0o007 != 0 {
+        fs::set_permissions(folder, Permissions::from_mode(mode & !0o007))?;
+    }
+    Ok(())
 }
 
 /// Returns the size of a log segment. A log always has a few segments, so on a small disk they are

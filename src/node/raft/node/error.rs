@@ -2,7 +2,7 @@
 
 use oncekey_types::ShardId;
 
-use crate::cluster::identity::OpenError;
+use crate::{cluster::identity::OpenError, environment::fault::is_disk_full};
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,10 @@ impl StartError {
     /// Whether the disk or its content caused the error, so that restarting the node will not help.
     pub fn is_fault(&self) -> bool {
         match self {
-            Self::Excluded(_) | Self::Log(_) | Self::State(_) | Self::Shard { .. } => true,
+            Self::Excluded(_) => true,
+            Self::Log(reason) | Self::State(reason) | Self::Shard { reason, .. } => {
+                !is_disk_full(reason)
+            }
             Self::Identity(_) | Self::Listen { .. } | Self::Config(_) => false,
         }
     }

@@ -175,11 +175,9 @@ impl Node {
         *self.inner.reporter.server_alarms.lock() = alarms;
     }
 
-    /// Updates one of the [shared settings](crate::NodeReport::shared_settings), if it is set.
+    /// Sets one of the [shared settings](crate::NodeReport::shared_settings).
     pub fn report_setting(&self, name: &str, value: String) {
-        if let Some(reported) = self.inner.reporter.shared_settings.lock().get_mut(name) {
-            *reported = value;
-        }
+        self.inner.reporter.shared_settings.lock().insert(name.to_owned(), value);
     }
 
     /// Transfers leadership of `shard` to `to`, one of its voters. For tests: the rebalancer may

@@ -140,6 +140,7 @@ fn read_some(
     let mut bytes = 0;
     while bytes < STEP_BYTES.get() as u64 {
         let Some((key, value)) = scan.next(&Records(view))? else { return Ok((bytes, None)) };
+        view.confirm_cached(&key, &value);
         bytes += (key.len() + value.len()) as u64;
     }
     Ok((bytes, Some(scan)))

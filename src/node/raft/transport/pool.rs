@@ -240,7 +240,10 @@ impl PeerPool {
     /// as excluded, because a restart may help: those nodes may belong to another cluster, and a
     /// node with a new disk can take an unused id when it starts.
     pub(crate) fn stop_until_restart(&self, why: Exclusion) {
-        self.fault(&Fault::transient(why.advice(self.identity.node)));
+        let advice = why.advice(self.identity.node);
+        // A node that was drained while it was down learns of that here, and no restart undoes it.
+        let is_final = why == Exclusion::Removed && !self.identity.is_new();
+        self.fault(&if is_final { Fault::new(advice) } else { Fault::transient(advice) });
     }
 
     /// Why this node may not take part, if more nodes refuse it than serve it. Then it answers no

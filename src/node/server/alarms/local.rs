@@ -11,6 +11,7 @@ use oncekey_api::{
     report::Reason,
 };
 use oncekey_raft::{ServerAlarm, SplitStatus};
+use oncekey_types::UnixSeconds;
 use tokio::time::{Instant, sleep};
 
 use super::{kind::AlarmKind, trends::Trends, words::list};
@@ -18,6 +19,7 @@ use crate::{
     app::{App, readiness::why_not_ready},
     config::shared,
     telemetry::counters::FailureTotals,
+    tls::Validity,
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -60,6 +62,9 @@ pub(crate) async fn watch(app: Arc<App>) {
 
         if let Some(fingerprint) = app.authenticator.keys_fingerprint() {
             app.node.report_setting(shared::KEY_SET_FILE, fingerprint);
+        }
+        for (setting, value) in shared::of_certificates(&app.certificates) {
+            app.node.report_setting(&setting, value);
         }
     }
 }
@@ -234,20 +239,20 @@ fn reloads_failed(app: &App) -> Vec<Alarm> {
     let certificates = app.certificates.all.iter().filter_map(|certificate| {
         Some((format!("{} certificate", certificate.label), certificate.reload_error()?))
     });
-    let keys = app.backend_keys_error.lock().clone().map(|error| ("backend keys".into(), error));
+    let settings = app.settings_error.lock().clone().map(|error| ("settings".into(), error));
 
     let alarm = |(what, error): (String, String)| {
         AlarmKind::ReloadFailed.alarm(format!("cannot reload its {what}"), error)
     };
-    certificates.chain(keys).map(alarm).collect()
+    certificates.chain(settings).map(alarm).collect()
 }
 
 fn certificates_expiring(app: &App) -> Vec<Alarm> {
     let now = app.now().to_seconds();
     let mut alarms = Vec::new();
     for certificate in &app.certificates.all {
-        let left_s = certificate.expires().0.saturating_sub(now.0);
-        alarms.extend(certificate_expiring(certificate.label, left_s, app.expiry_warning));
+        let validity = certificate.validity();
+        alarms.extend(certificate_expiring(certificate.label, validity, now, app.expiry_warning));
     }
 
     // The command line warns an operator whose client certificate expires soon. But that operator
@@ -262,15 +267,19 @@ fn certificates_expiring(app: &App) -> Vec<Alarm> {
     alarms
 }
 
-/// The alarm for a certificate that expires in `left_s` seconds, unless that is longer than
-/// `warning`.
-fn certificate_expiring(label: &str, left_s: u64, warning: Duration) -> Option<Alarm> {
-    if left_s > warning.as_secs() {
+fn certificate_expiring(
+    label: &str,
+    validity: Validity,
+    now: UnixSeconds,
+    warning: Duration,
+) -> Option<Alarm> {
+    if !validity.is_expiring(now, warning) {
         return None;
     }
 
-    let severity = if left_s <= DAY_S { Severity::Page } else { Severity::Ticket };
-    let detail = format!("its {label} certificate {}; renew it", when_expiring(left_s));
+    let severity = if validity.is_urgent(now) { Severity::Page } else { Severity::Ticket };
+    let detail =
+        format!("its {label} certificate {}; renew it", when_expiring(validity.left_s(now)));
     let alarm = AlarmKind::CertificateExpiring.alarm("needs a new certificate", detail);
     Some(Alarm { severity, ..alarm })
 }
@@ -360,28 +369,23 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_for_a_certificate_begins_when_the_operator_wants_a_warning() {
-        for (warning_days, left_s, expected) in [
-            (14, 20 * DAY_S, None),
-            (30, 20 * DAY_S, Some(Severity::Ticket)),
-            (14, DAY_S / 2, Some(Severity::Page)),
-            (0, DAY_S / 2, None),
-            (0, 0, Some(Severity::Page)),
+    fn the_alarm_for_a_certificate_depends_on_the_setting_and_on_its_lifetime() {
+        const HOUR_S: u64 = DAY_S / 24;
+        for (warning_days, lifetime_days, left_s, expected) in [
+            (14, 365, 20 * DAY_S, None),
+            (30, 365, 20 * DAY_S, Some(Severity::Ticket)),
+            (14, 365, DAY_S / 2, Some(Severity::Page)),
+            (0, 365, DAY_S / 2, None),
+            (0, 365, 0, Some(Severity::Page)),
+            (14, 1, 7 * HOUR_S, None),
+            (14, 1, 5 * HOUR_S, Some(Severity::Ticket)),
+            (14, 1, 2 * HOUR_S, Some(Severity::Page)),
         ] {
+            let validity = Validity::between(UnixSeconds(0), UnixSeconds(lifetime_days * DAY_S));
+            let now = UnixSeconds(validity.expires.0 - left_s);
             let warning = Duration::from_secs(warning_days * DAY_S);
-            let severity =
-                certificate_expiring("node", left_s, warning).map(|alarm| alarm.severity);
-            assert_eq!(severity, expected, "{warning_days} days, {left_s} s left");
+            let alarm = certificate_expiring("node", validity, now, warning);
+            assert_eq!(alarm.map(|alarm| alarm.severity), expected, "{lifetime_days} {left_s}");
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_report_of_a_device_is_shown_for_an_hour() {
-        let mut reports = Increase::default();
-        assert!(!reports.is_recent(0));
-        assert!(reports.is_recent(1));
-        advance(DEVICE_REPORT_SHOWN_FOR).await;
-        assert!(!reports.is_recent(1));
-        assert!(reports.is_recent(2));
     }
 }

@@ -91,8 +91,8 @@ pub(crate) struct App {
     /// The age at which a device is asked to replace its signed prekey.
     pub(crate) signed_prekey_due: Duration,
     pub(crate) certificates: Certificates,
-    /// Why the last reload of the backend keys has failed, if it has.
-    pub(crate) backend_keys_error: Mutex<Option<String>>,
+    /// Why the settings file is not in use as it is now, if it is not.
+    pub(crate) settings_error: Mutex<Option<String>>,
     /// Chooses which requests of an import or a restore get a line in the audit log.
     pub(crate) audit_samples: Mutex<BTreeMap<String, Throttle>>,
     /// How long before a certificate expires the node raises an alarm.
@@ -179,7 +179,7 @@ impl App {
             low_watermark: config.low_watermark,
             signed_prekey_due: config.signed_prekey_due,
             certificates,
-            backend_keys_error: Mutex::default(),
+            settings_error: Mutex::default(),
             audit_samples: Mutex::default(),
             expiry_warning: config.tls.expiry_warning,
             metrics,

@@ -83,7 +83,7 @@ impl Authenticator {
         self.verifier()?.tokens.keys_failure()
     }
 
-    /// The fingerprint of the issuer's keys that are in use.
+    /// The fingerprint of the issuer's keys that are in use, if they come from a file.
     pub(crate) fn keys_fingerprint(&self) -> Option<String> {
         self.verifier()?.tokens.keys_fingerprint()
     }
@@ -168,15 +168,7 @@ impl Authenticator {
     }
 
     /// Returns the operator whose certificate the connection has, and fails if it has none.
-    pub(crate) fn operator(
-        &self,
-        head: &Parts,
-        certificates: &Certificates,
-    ) -> Result<Actor, Problem> {
-        if matches!(self, Self::Open) {
-            return Ok(Actor::local());
-        }
-
+    pub(crate) fn operator(head: &Parts, certificates: &Certificates) -> Result<Actor, Problem> {
         let client = head.extensions.get::<ClientAddress>();
         let verified = match client.and_then(|client| client.certificate.as_ref()) {
             Some(certificate) => certificates.verify_operator(certificate),

@@ -8,7 +8,7 @@
 //! A backend cannot write for a user whose devices sign their requests. The state machine enforces
 //! that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::request::Parts;
 use oncekey_api::{Code, Problem, header::BACKEND_KEY_PREFIX};
@@ -46,18 +46,14 @@ impl Backends {
         Self { keys: RwLock::new(keys.collect()) }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.keys.read().is_empty()
     }
 
     /// Accepts only the keys with these `hashes` from now on, also on open connections.
-    ///
-    /// It refuses to remove the last key, because a file that is half written looks like that.
-    pub(crate) fn replace(&self, hashes: &[KeyHash]) -> Result<(), &'static str> {
+    pub(crate) fn replace(&self, hashes: &[KeyHash]) {
+        let hashes = BTreeSet::from_iter(hashes);
         let mut keys = self.keys.write();
-        if hashes.is_empty() && !keys.is_empty() {
-            return Err("auth.backend_keys is empty; to remove the last key, restart the node");
-        }
 
         for removed in keys.keys().filter(|hash| !hashes.contains(hash)) {
             tracing::info!(key = name(removed), "a backend key was removed");
@@ -70,7 +66,6 @@ impl Backends {
                 Counter::default()
             });
         }
-        Ok(())
     }
 
     /// The name of each key, and the number of requests that it has authenticated.
@@ -134,19 +129,5 @@ impl Backends {
         };
         requests.increment();
         Ok(hash)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_reload_does_not_remove_the_last_key() {
-        let key = format!("{BACKEND_KEY_PREFIX}secret");
-        let backends = Backends::new(&[Sha256::digest(&key).into()]);
-
-        assert!(backends.replace(&[]).is_err());
-        assert!(backends.check_key(&key).is_ok());
     }
 }

@@ -1,13 +1,16 @@
 //! Reloads what changes while a node runs: its certificates and the backend keys.
 //!
 //! A mistake in these files could lock out every client. So files that fail a check are not used,
-//! and raise the alarm `reload_failed`.
+//! and raise the alarm `reload_failed`. So do settings with which the node would not start again.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{app::App, config::ConfigFile};
+use crate::{
+    app::App,
+    config::{ConfigFile, shared},
+};
 
 /// Checks the files after each `interval`, and at once when `requested` is notified. Runs until the
 /// future is dropped.
@@ -43,13 +46,33 @@ fn reload(app: &App, file: Option<&ConfigFile>) {
         certificate.reload();
     }
 
-    let Some((file, backends)) = file.zip(app.authenticator.backends()) else { return };
-    let hashes = file.backend_keys().map_err(|error| error.to_string());
-    let error = hashes.and_then(|hashes| backends.replace(&hashes).map_err(str::to_owned)).err();
-
-    let mut last_error = app.backend_keys_error.lock();
+    let error = file.and_then(|file| reload_settings(app, file).err());
+    let mut last_error = app.settings_error.lock();
     if error.is_some() && error != *last_error {
-        tracing::error!(error, "reload failed; the old backend keys stay in use");
+        tracing::error!(error, "reload failed; the node does not use all of its settings file");
     }
     *last_error = error;
+}
+
+fn reload_settings(app: &App, file: &ConfigFile) -> Result<(), String> {
+    let draft = file.read().map_err(|error| error.to_string())?;
+    let keys = draft.backend_keys().map_err(|error| error.to_string())?;
+
+    // A valid list takes effect whatever else is wrong with the file, because it may lock out a
+    // thief. An absent one does not, because a file that is half written looks like that.
+    let mut is_absent = false;
+    match (keys, app.authenticator.backends()) {
+        (Some(keys), Some(backends)) => {
+            backends.replace(&keys.hashes);
+            app.node.report_setting(shared::BACKEND_KEYS, keys.reported);
+        }
+        (None, Some(backends)) => is_absent = !backends.is_empty(),
+        (_, None) => {}
+    }
+
+    file.check(&draft).map_err(|error| error.to_string())?;
+    if is_absent {
+        return Err("auth.backend_keys is absent; to remove the last key, set it to []".to_owned());
+    }
+    Ok(())
 }

@@ -1,7 +1,8 @@
 //! A configuration that has been read, but not checked.
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{net::SocketAddr, path::Path};
 
+use oncekey_http::file;
 use oncekey_raft::NodeConfig;
 use oncekey_types::{Epoch, NodeId};
 
@@ -11,6 +12,7 @@ use super::{
     error::{Error, both},
     join, node,
     settings::Settings,
+    shared,
     sources::Sources,
     tlog, tls,
 };
@@ -25,14 +27,31 @@ pub struct Draft {
 }
 
 impl ConfigFile {
-    /// Reads the hashes of the backend keys as they are configured now. A misspelled setting is an
-    /// error, because it may be this one, which would then seem to be empty.
-    pub(crate) fn backend_keys(&self) -> Result<Vec<[u8; 32]>, Error> {
-        let Draft { sources, settings, .. } = Draft::load(Some(&self.path), &self.overrides)?;
-        sources.check_keys()?;
-        auth::auth(&settings)?;
-        auth::backend_keys(&settings.auth.backend_keys)
+    /// Reads the file as it is now.
+    pub(crate) fn read(&self) -> Result<Draft, Error> {
+        Draft::load(Some(&self.path), &self.overrides)
     }
+
+    /// Fails if the node would not start with `draft`, or would then let in other callers than now.
+    pub(crate) fn check(&self, draft: &Draft) -> Result<(), Error> {
+        draft.config()?;
+
+        let access = shared::of_access(&draft.sources);
+        let changed = access.iter().filter(|(key, value)| self.access.get(*key) != Some(value));
+        let changed = Vec::from_iter(changed.map(|(key, _)| *key)).join(", ");
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let path = self.path.display();
+        Err(Error::new(format!("{path} has changed {changed}, which needs a restart of the node")))
+    }
+}
+
+/// The backend keys that a configuration lists.
+pub(crate) struct BackendKeys {
+    pub(crate) hashes: Vec<[u8; 32]>,
+    /// The value that nodes compare.
+    pub(crate) reported: String,
 }
 
 /// The parts of a configuration that refer to files, addresses or other servers, so that these can
@@ -85,21 +104,23 @@ impl Draft {
     ///
     /// The file cannot be read, or is not TOML.
     pub fn load(path: Option<&Path>, overrides: &Overrides) -> Result<Self, Error> {
-        let read = |path: &Path| {
-            let failed = |error| Error::new(format!("cannot read {}: {error}", path.display()));
-            fs::read_to_string(path).map_err(failed)
-        };
-        let text = path.map(read).transpose()?;
+        let text = path.map(file::read_text).transpose();
+        let text = text.map_err(|error| Error::new(error.to_string()))?;
 
         // A variable that is not Unicode cannot be one of ours.
         let env = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let draft = Self::from_sources(path.zip(text.as_deref()), env, overrides)?;
+        let text = text.as_ref().map(|text| text.as_str());
+        let draft = Self::from_sources(path.zip(text), env, overrides)?;
 
         // A pipe cannot be read twice.
         let path = path.filter(|path| path.is_file());
-        let file = path.map(|path| ConfigFile { path: path.into(), overrides: overrides.clone() });
+        let file = path.map(|path| ConfigFile {
+            path: path.into(),
+            overrides: overrides.clone(),
+            access: shared::of_access(&draft.sources),
+        });
         Ok(Self { file, ..draft })
     }
 
@@ -148,6 +169,13 @@ impl Draft {
     pub fn tlog_keys(&self, epoch: Epoch, url: Option<&str>) -> Result<String, Error> {
         let ((), name) = both(self.sources.check_keys(), tlog::name(&self.settings))?;
         Ok(tlog::secret(&self.settings)?.policy(&name, epoch, url))
+    }
+
+    /// Returns the backend keys, unless the setting is absent.
+    pub(crate) fn backend_keys(&self) -> Result<Option<BackendKeys>, Error> {
+        let hashes = auth::backend_keys(&self.settings.auth.backend_keys)?;
+        let reported = shared::configured(&self.sources).remove(shared::BACKEND_KEYS);
+        Ok(reported.map(|reported| BackendKeys { hashes, reported }))
     }
 
     pub(crate) fn parts(&self) -> ValidParts {

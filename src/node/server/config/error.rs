@@ -4,28 +4,38 @@
 //! A rule that involves several settings is checked only when each of them is valid by itself, so
 //! that one mistake does not cause several errors.
 
+/// A file that is no configuration at all may have a fault in each of its lines.
+const FAULTS_MAX: usize = 100;
+
 /// What is wrong with a configuration, one fault on each line. Each names its key, and where the
 /// value came from.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", .faults.join("\n"))]
 pub struct Error {
     pub(crate) faults: Vec<String>,
+    /// Whether the settings are right, and only files that they name are unusable. An agent may
+    /// still be writing those, so a restart can help.
+    pub is_transient: bool,
 }
 
 impl Error {
     pub(super) fn new(fault: String) -> Self {
-        Self { faults: vec![fault] }
+        Self { faults: vec![fault], is_transient: false }
     }
 
     /// Joins `errors` and removes duplicates, which arise when a setting is read in several places.
     pub(super) fn merge(errors: impl IntoIterator<Item = Self>) -> Self {
         let mut faults = Vec::new();
-        for fault in errors.into_iter().flat_map(|error| error.faults) {
-            if !faults.contains(&fault) {
-                faults.push(fault);
+        let mut is_transient = true;
+        for error in errors {
+            is_transient &= error.is_transient;
+            for fault in error.faults {
+                if faults.len() < FAULTS_MAX && !faults.contains(&fault) {
+                    faults.push(fault);
+                }
             }
         }
-        Self { faults }
+        Self { faults, is_transient }
     }
 }
 

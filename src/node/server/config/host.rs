@@ -1,17 +1,7 @@
 //! Compares host names.
 
-use std::net::IpAddr;
-
 use axum::http::uri::Authority;
-
-/// Whether `host`, without a port, is `localhost` or a loopback address.
-pub(crate) fn is_loopback(host: &str) -> bool {
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    match address {
-        Ok(address) => address.to_canonical().is_loopback(),
-        Err(_) => host.eq_ignore_ascii_case("localhost"),
-    }
-}
+pub(crate) use oncekey_http::is_loopback;
 
 /// Whether `host`, the `Host` header of a request, names the node whose public address is `public`
 /// (`host:port` or a URL).

@@ -22,7 +22,7 @@ mod sources;
 mod tlog;
 mod tls;
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use oncekey_raft::{EngineKind, Environment, Location, Member, NodeConfig, Protocols, Timing};
 use oncekey_state_machine::{
@@ -115,6 +115,8 @@ impl Overrides {
 pub struct ConfigFile {
     path: PathBuf,
     overrides: Overrides,
+    /// The settings of access with which the node has started.
+    access: BTreeMap<&'static str, String>,
 }
 
 impl Config {

@@ -50,8 +50,8 @@ settings! {
         /// Address on which the node serves the other nodes.
         peer: SocketAddr = "127.0.0.1:7080",
         /// Address on which the node serves operators: health checks, metrics and the cluster API.
-        /// Do not expose it to the public. Operators need a client certificate, unless this is a
-        /// loopback address: then every process on this machine is an operator.
+        /// Do not expose it to the public. With tls.certificate it uses TLS, and operators need a
+        /// client certificate. Without it, every process on this machine is an operator.
         admin: SocketAddr = "127.0.0.1:9080",
     }
 
@@ -65,8 +65,8 @@ settings! {
     tls: struct TlsSettings {
         /// Certificate chain of this node, in PEM. It needs the subject alternative name
         /// node-<id>.<cluster.name>.oncekey, and must allow client and server authentication.
-        /// Enables mutual TLS (mTLS) between nodes, and TLS on listen.public and listen.admin
-        /// unless they are loopback addresses. Required if other machines can reach the node.
+        /// Enables mutual TLS (mTLS) between nodes, TLS on listen.admin, and TLS on listen.public
+        /// unless that is a loopback address. Required if other machines can reach the node.
         /// Certificate files are reloaded when they change, and on SIGHUP.
         certificate: PathBuf,
         /// Private key of tls.certificate, in PEM.
@@ -87,7 +87,8 @@ settings! {
         min_version: String = "1.3",
         /// How often the node checks its certificate, key, CA and CRL files for changes.
         reload_interval_ms: u64 = 10_000,
-        /// How many days before a certificate expires the node warns daily and raises an alarm.
+        /// How many days before a certificate expires the node warns daily and raises an alarm. It
+        /// does so only in the last quarter of the certificate's lifetime.
         expiry_warning_days: u64 = 14,
     }
 

@@ -5,12 +5,14 @@
 //! from the file or a variable, makes no difference. Defaults are not reported, because a release
 //! may change them.
 
-use std::{collections::BTreeMap, fs, sync::LazyLock};
+use std::{collections::BTreeMap, path::Path, sync::LazyLock};
 
+use oncekey_http::file;
 use sha2::{Digest as _, Sha256};
 use toml::Value;
 
 use super::{settings::Settings, sources::Sources};
+use crate::tls::Certificates;
 
 /// The sections and settings that may differ between nodes.
 const OWN: &[&str] = &[
@@ -25,13 +27,15 @@ const OWN: &[&str] = &[
     "auth.jwks_ca",
     "tls.certificate",
     "tls.key",
-    "tls.ca",
-    "tls.crl",
     "tls.public_certificate",
     "tls.public_key",
 ];
-/// The only shared setting whose content changes while the node runs.
+// The node reloads these four, and reports what it has in use.
 pub(crate) const KEY_SET_FILE: &str = "auth.jwks_file";
+pub(crate) const BACKEND_KEYS: &str = "auth.backend_keys";
+const CERTIFICATE_FILES: [&str; 2] = ["tls.ca", "tls.crl"];
+
+const NOT_SET: &str = "not set";
 /// A longer value is reported as a fingerprint.
 const VALUE_MAX_BYTES: usize = 200;
 
@@ -52,7 +56,23 @@ fn is_shared(key: &str) -> bool {
 /// The shared settings that the operator has set.
 pub(super) fn configured(sources: &Sources) -> BTreeMap<String, String> {
     let shared = sources.configured().filter(|(key, _)| is_shared(key));
+    let shared = shared.filter(|(key, _)| !CERTIFICATE_FILES.contains(key));
     shared.map(|(key, value)| (key.to_owned(), describe(key, value))).collect()
+}
+
+/// The shared settings that say whom a node trusts, as it has loaded them.
+pub(crate) fn of_certificates(
+    certificates: &Certificates,
+) -> impl Iterator<Item = (String, String)> {
+    let or_not_set = |value: Option<String>| value.unwrap_or_else(|| NOT_SET.to_owned());
+    certificates.fingerprints().map(move |(key, value)| (key.to_owned(), or_not_set(value)))
+}
+
+/// The values of the settings that decide who gets in, and that change only with a restart.
+pub(super) fn of_access(sources: &Sources) -> BTreeMap<&'static str, String> {
+    let decides_access = |key: &str| key.starts_with("auth.") || key.starts_with("tls.");
+    let values = sources.all().filter(|(key, _)| decides_access(key) && *key != BACKEND_KEYS);
+    values.map(|(key, value)| (key, value.map(normalize).unwrap_or_default())).collect()
 }
 
 /// Returns what this node reports as the value of `key`: the normalized value, or a fingerprint for
@@ -61,7 +81,7 @@ pub(super) fn configured(sources: &Sources) -> BTreeMap<String, String> {
 fn describe(key: &str, value: &Value) -> String {
     let text = normalize(value);
     // A file that cannot be read is reported where it is loaded.
-    let content = || fs::read_to_string(&text).unwrap_or_default();
+    let content = || file::read_text(Path::new(&text)).unwrap_or_default();
 
     if key == KEY_SET_FILE {
         key_set_fingerprint(content().as_bytes())
@@ -84,7 +104,7 @@ fn normalize(value: &Value) -> String {
             Ok(parsed @ (Value::Integer(_) | Value::Array(_))) => normalize(&parsed),
             _ => text.clone(),
         },
-        Value::Array(items) if items.is_empty() => "not set".to_owned(),
+        Value::Array(items) if items.is_empty() => NOT_SET.to_owned(),
         Value::Array(items) => {
             let mut items = Vec::from_iter(items.iter().map(normalize));
             items.sort();
@@ -135,7 +155,7 @@ mod tests {
     fn files_are_compared_by_content_and_no_secret_is_shown() {
         let of_file = |key, content: &str| {
             let file = tempfile::NamedTempFile::new().unwrap();
-            fs::write(&file, content).unwrap();
+            std::fs::write(&file, content).unwrap();
             describe(key, &file.path().to_str().unwrap().into())
         };
         for (key, content, same) in [

@@ -69,8 +69,11 @@ impl Sources {
     pub(super) fn add_file(&mut self, path: &Path, text: &str) -> Result<(), Error> {
         let source = SettingSource::File(path.to_owned());
         let file: Table = toml::from_str(text).map_err(|error| {
-            let reason = error.to_string();
-            Error::new(format!("{} is not valid TOML: {}", path.display(), reason.trim_end()))
+            // The parser's own report quotes the line, and this may be a key file by mistake.
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = before.matches('\n').count() + 1;
+            let reason = error.message();
+            Error::new(format!("{} is not valid TOML in line {line}: {reason}", path.display()))
         })?;
 
         for (section, values) in file {
@@ -124,6 +127,11 @@ impl Sources {
         Setting { key, value: self.values.get(key).cloned().flatten(), parses_to: PhantomData }
     }
 
+    /// Every key, with its value if it has one.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&'static str, Option<&Value>)> {
+        self.values.iter().map(|(key, stored)| (*key, stored.as_ref().map(|(value, _)| value)))
+    }
+
     /// The values that do not come from a default.
     pub(super) fn configured(&self) -> impl Iterator<Item = (&'static str, &Value)> {
         self.values.iter().filter_map(|(key, stored)| match stored.as_ref()? {
@@ -161,8 +169,7 @@ impl<T> Setting<T> {
     fn toml(&self, expected: &str) -> Result<Value, Error> {
         match self.value.as_ref().ok_or_else(|| self.missing())? {
             (Value::String(text), SettingSource::Env(_) | SettingSource::Flag) => {
-                Value::from_str(text)
-                    .map_err(|_| self.error(format!("is {text:?}, but must be {expected}")))
+                Value::from_str(text).map_err(|_| self.error(format!("must be {expected}")))
             }
             (value, _) => Ok(value.clone()),
         }
@@ -226,9 +233,8 @@ impl Setting<Vec<String>> {
         if !self.is_set() {
             return Ok(Vec::new());
         }
-        self.toml(r#"a list such as ["a", "b"]"#)?
-            .try_into()
-            .map_err(|error| self.error(error.to_string().lines().next().unwrap_or_default()))
+        let expected = r#"a list such as ["a", "b"]"#;
+        self.toml(expected)?.try_into().map_err(|_| self.error(format!("must be {expected}")))
     }
 
     /// Reads one string, or a list that is not empty.

@@ -100,12 +100,8 @@ fn every_error_names_its_key_and_where_it_came_from() {
     for (key, value, want) in [
         ("node.name", "x", "node.name is not a setting; `oncekey config` lists them"),
         ("node.id", "0", "node.id is 0, but must be 1 to 999"),
-        ("node.id", "one", "node.id is \"one\", but must be a whole number"),
-        (
-            "raft.heartbeat_ms",
-            "5s",
-            "raft.heartbeat_ms is \"5s\", but must be a whole number of milliseconds",
-        ),
+        ("node.id", "one", "node.id must be a whole number"),
+        ("raft.heartbeat_ms", "5s", "raft.heartbeat_ms must be a whole number of milliseconds"),
         ("node.id", "\"1\"", "node.id must be a whole number"),
         ("http.concurrency_max", "63", "http.concurrency_max is 63, but must be 64 to 1000000"),
         ("cluster.join", "[\"a\"]", "cluster.join has \"a\", which is not host:port"),

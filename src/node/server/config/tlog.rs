@@ -1,7 +1,8 @@
 //! Validates the section `tlog`, which configures the key transparency log.
 
-use std::{fmt::Display, fs, path::PathBuf, time::Duration};
+use std::{fmt::Display, path::PathBuf, time::Duration};
 
+use oncekey_http::file;
 use oncekey_tlog::{Party, Policy, Secret};
 
 use super::{
@@ -86,8 +87,10 @@ fn file<T, E: Display>(
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, Error> {
     let path: PathBuf = setting.parsed()?;
-    let unfit =
-        |why: String| setting.error(format!("is {}, which cannot be used: {why}", path.display()));
-    let text = fs::read_to_string(&path).map_err(|error| unfit(error.to_string()))?;
+    let unfit = |why: String| {
+        let reason = format!("is {}, which cannot be used: {why}", file::name(&path));
+        Error { is_transient: true, ..setting.error(reason) }
+    };
+    let text = file::read_text(&path).map_err(|error| unfit(error.reason.to_string()))?;
     parse(&text).map_err(|error| unfit(error.to_string()))
 }

@@ -1,8 +1,8 @@
 //! Admits the requests of operators.
 //!
-//! Operators never depend on the account system. If the admin listener is reachable beyond
-//! loopback, they present a client certificate of the cluster's CA. No token can operate the
-//! cluster: here, a token can at most diagnose or erase a user.
+//! Operators never depend on the account system. If the node has a certificate, they present a
+//! client certificate of the cluster's CA, also on loopback. No token can operate the cluster:
+//! here, a token can at most diagnose or erase a user.
 //!
 //! These requests have no rate limit and need no permit, so that an operator can still reach a node
 //! that is overloaded.
@@ -16,7 +16,7 @@ use oncekey_api::{Code, Problem, path};
 use super::{admission::read_body, operations::Operation};
 use crate::{
     app::App,
-    auth::{Access, Action, Actor, Authenticated, RequiredAuth, grant},
+    auth::{Access, Action, Actor, Authenticated, Authenticator, RequiredAuth, grant},
     config::host,
     http::{extract::check_json, reply::Rejection},
     limits::{
@@ -59,7 +59,7 @@ pub(super) async fn admit(
 /// allowed with a token that has the right scope, so `oncekey user` works with either.
 async fn authorize(app: &App, access: Access, head: &mut Parts) -> Result<(), Rejection> {
     let operator = if app.required.operators {
-        app.authenticator.operator(head, &app.certificates)
+        Authenticator::operator(head, &app.certificates)
     } else {
         Ok(Actor::local())
     };

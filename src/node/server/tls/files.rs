@@ -1,25 +1,25 @@
 //! Reads certificates and keys. Errors name the file and never contain key material.
 
 use std::{
-    fs::File,
-    io::{self, Read as _},
+    fmt::Display,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use oncekey_types::{UnixSeconds, limits};
+use oncekey_http::{
+    Pem,
+    file::{self, FileError},
+};
 use rustls::{
     RootCertStore, ServerConfig,
     crypto::CryptoProvider,
-    pki_types::{
-        CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
-        pem::{self, PemObject},
-    },
+    pki_types::{CertificateDer, PrivateKeyDer},
     version::{TLS12, TLS13},
 };
 use sha2::{Digest as _, Sha256};
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
-use zeroize::Zeroizing;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::{name, validity::Validity};
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,16 +49,28 @@ pub struct NodeFiles {
 
 /// Why a file with certificates or a key cannot be used.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{path} {reason}", path = path.display())]
+#[error("{message}")]
 pub struct LoadError {
-    path: PathBuf,
-    /// Continues a sentence that begins with the path.
-    reason: String,
+    message: String,
+    /// Whether the certificate belongs to someone else. Any other fault may pass by itself, when an
+    /// agent writes or renews the files.
+    pub(crate) is_foreign: bool,
 }
 
 impl LoadError {
-    pub(super) fn new(path: &Path, reason: impl Into<String>) -> Self {
-        Self { path: path.to_owned(), reason: reason.into() }
+    /// The `reason` continues a sentence that begins with the path.
+    pub(super) fn new(path: &Path, reason: impl Display) -> Self {
+        Self { message: format!("{} {reason}", path.display()), is_foreign: false }
+    }
+
+    pub(super) fn foreign(path: &Path, reason: String) -> Self {
+        Self { is_foreign: true, ..Self::new(path, reason) }
+    }
+}
+
+impl From<FileError> for LoadError {
+    fn from(error: FileError) -> Self {
+        Self { message: error.to_string(), is_foreign: false }
     }
 }
 
@@ -75,18 +87,35 @@ pub(super) struct Pair {
     pub(super) key: PrivateKeyDer<'static>,
     /// The hash of the files, by which a reload notices a change.
     pub(super) digest: Sha256,
-    /// The earliest expiry time in the chain.
-    pub(super) expires: UnixSeconds,
+    pub(super) validity: Validity,
 }
 
 impl Clone for Pair {
     fn clone(&self) -> Self {
-        let Self { chain, key, digest, expires } = self;
+        let Self { chain, key, digest, validity } = self;
         Self {
             chain: chain.clone(),
             key: key.clone_key(),
             digest: digest.clone(),
-            expires: *expires,
+            validity: *validity,
+        }
+    }
+}
+
+impl Pair {
+    /// Fails if clients would refuse the certificate at `path` now, when they connect to `host`.
+    pub(super) fn check(&self, path: &Path, host: Option<&str>) -> Result<(), LoadError> {
+        self.validity.check_now().map_err(|reason| LoadError::new(path, reason))?;
+
+        match (host, self.chain.first()) {
+            (Some(host), Some(leaf)) if !name::is_valid_for(leaf, host) => {
+                let reason = format!(
+                    "is not valid for the advertised host {host}, so clients would refuse it: add that \
+                     host to the certificate, or set advertise.public to one of its names"
+                );
+                Err(LoadError::new(path, reason))
+            }
+            _ => Ok(()),
         }
     }
 }
@@ -152,107 +181,48 @@ pub(super) fn public(
     Ok(config)
 }
 
+/// Reads a certificate chain and its key, which may be in the same file.
 pub(super) fn pair(files: &CertificateFiles) -> Result<Pair, LoadError> {
     let mut digest = Sha256::new();
-    let contents = read(&files.certificate, &mut digest)?;
-    let (chain, expires) = chain(&files.certificate, &contents)?;
-    let contents = read(&files.key, &mut digest)?;
-    let key = private_key(&files.key, &contents)?;
-    Ok(Pair { chain, key, digest, expires })
-}
-
-/// Parses the certificates in the `contents` of `path`, and returns them with their earliest expiry
-/// time.
-pub(crate) fn chain(
-    path: &Path,
-    contents: &[u8],
-) -> Result<(Vec<CertificateDer<'static>>, UnixSeconds), LoadError> {
-    let chain = all::<CertificateDer<'_>>(path, "certificate", contents)?;
-    let mut expires = UnixSeconds(u64::MAX);
-    for certificate in &chain {
-        expires = expires.min(expiry(path, certificate)?);
+    let mut pem = read(&files.certificate, &mut digest)?;
+    let certificates = pem.certificates.len();
+    pem.append(read(&files.key, &mut digest)?);
+    if pem.certificates.len() > certificates {
+        let reason = format!("has a certificate that {} lacks", files.certificate.display());
+        return Err(LoadError::new(&files.key, reason));
     }
-    Ok((chain, expires))
+
+    let (chain, key) = pem.into_chain_and_key().map_err(|error| {
+        LoadError::new(&files.certificate, format!("with {} {error}", files.key.display()))
+    })?;
+    let validity = validity(&files.certificate, &chain)?;
+    Ok(Pair { chain, key, digest, validity })
 }
 
-/// The private key in the `contents` of `path`.
-pub(crate) fn private_key(
-    path: &Path,
-    contents: &[u8],
-) -> Result<PrivateKeyDer<'static>, LoadError> {
-    // We discard the parser's error, because it may quote the secret key.
-    let reason = "has no private key in PEM: there is none, or it is damaged";
-    PrivateKeyDer::from_pem_slice(contents).map_err(|_| LoadError::new(path, reason))
+/// The time in which all certificates of the `chain` from `path` are valid.
+pub(crate) fn validity(path: &Path, chain: &[CertificateDer<'_>]) -> Result<Validity, LoadError> {
+    let mut validity = Validity::ALWAYS;
+    for certificate in chain {
+        let (_, parsed) = X509Certificate::from_der(certificate)
+            .map_err(|error| LoadError::new(path, format!("cannot be parsed: {error}")))?;
+        validity = validity.and(Validity::of(&parsed));
+    }
+    Ok(validity)
 }
 
-/// The CA certificates in the `contents` of `path`.
-pub(crate) fn authorities(path: &Path, contents: &[u8]) -> Result<RootCertStore, LoadError> {
+/// The CA certificates in the `pem` from `path`.
+pub(crate) fn authorities(path: &Path, pem: Pem) -> Result<RootCertStore, LoadError> {
     let mut roots = RootCertStore::empty();
-    for authority in all::<CertificateDer<'_>>(path, "certificate", contents)? {
+    for authority in pem.into_certificates().map_err(|error| LoadError::new(path, error))? {
         let failed = |error| LoadError::new(path, format!("is not a CA certificate: {error}"));
         roots.add(authority).map_err(failed)?;
     }
     Ok(roots)
 }
 
-/// The revocation lists in the `contents` of `path`.
-pub(crate) fn revocations(
-    path: &Path,
-    contents: &[u8],
-) -> Result<Vec<CertificateRevocationListDer<'static>>, LoadError> {
-    all(path, "revocation list", contents)
-}
-
-/// Fails unless one of the `lists` in `path` is from a CA in `roots` or above the node's `chain`.
-/// Other lists revoke nothing here, so the wrong file would silently undo every revocation.
-pub(super) fn check_issuers(
-    path: &Path,
-    lists: &[CertificateRevocationListDer<'_>],
-    roots: &RootCertStore,
-    chain: &[CertificateDer<'_>],
-) -> Result<(), LoadError> {
-    let mut known = Vec::from_iter(roots.subjects().iter().map(|name| name.as_ref().to_vec()));
-    let own = chain.iter().filter_map(|certificate| X509Certificate::from_der(certificate).ok());
-    known.extend(own.map(|(_, certificate)| certificate.issuer().as_raw().to_vec()));
-
-    let mut parsed = lists.iter().filter_map(|list| CertificateRevocationList::from_der(list).ok());
-    if parsed.any(|(_, list)| known.iter().any(|name| name == list.issuer().as_raw())) {
-        return Ok(());
-    }
-    Err(LoadError::new(path, "has no revocation list from a CA in tls.ca"))
-}
-
 /// Reads the file at `path`, and adds it to `digest`.
-pub(super) fn read(path: &Path, digest: &mut Sha256) -> Result<Zeroizing<Vec<u8>>, LoadError> {
-    let failed = |error| LoadError::new(path, format!("cannot be read: {error}"));
-    let file = File::open(path).map_err(failed)?;
-
-    let mut contents = Zeroizing::new(Vec::with_capacity(limits::PEM_MAX_BYTES));
-    let limit = u64::try_from(limits::PEM_MAX_BYTES).unwrap_or(u64::MAX);
-    file.take(limit).read_to_end(&mut contents).map_err(failed)?;
-    if contents.len() == limits::PEM_MAX_BYTES {
-        return Err(failed(io::Error::other(format!("it is not shorter than {limit} bytes"))));
-    }
-
+pub(super) fn read(path: &Path, digest: &mut Sha256) -> Result<Pem, LoadError> {
+    let contents = file::read(path)?;
     digest.update(Sha256::digest(&*contents));
-    Ok(contents)
-}
-
-/// Parses all PEM objects of type `T` in `contents`. Fails if there are none.
-fn all<T: PemObject>(
-    path: &Path,
-    what: &'static str,
-    contents: &[u8],
-) -> Result<Vec<T>, LoadError> {
-    let found = T::pem_slice_iter(contents).collect::<Result<Vec<T>, _>>();
-    let found = found
-        .and_then(|found| if found.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(found) });
-    found.map_err(|error| LoadError::new(path, format!("has no {what} in PEM: {error}")))
-}
-
-fn expiry(path: &Path, certificate: &CertificateDer<'_>) -> Result<UnixSeconds, LoadError> {
-    let parsed = X509Certificate::from_der(certificate);
-    let (_, parsed) =
-        parsed.map_err(|error| LoadError::new(path, format!("cannot be parsed: {error}")))?;
-    Ok(UnixSeconds(u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0)))
+    Pem::parse(&contents).map_err(|error| LoadError::new(path, error))
 }

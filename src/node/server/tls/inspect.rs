@@ -1,29 +1,34 @@
-//! Examines certificate files for `oncekey config check`.
+//! Examines certificate files for `oncekey config check`, with the checks of a start.
 
 use std::path::PathBuf;
 
-use axum::http::Uri;
 use oncekey_types::{NodeId, UnixSeconds};
-use rustls::pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 
 use super::{
     CertificateFiles, LoadError, MinVersion, NodeFiles,
-    files::{self, IfRevoked},
+    files::{self, IfRevoked, Pair},
     name, peers,
 };
 
-/// Returns the reasons why a listener for clients cannot use `files`, if there are any.
-pub(crate) fn server(files: &CertificateFiles) -> Vec<LoadError> {
-    faults([&files.certificate, &files.key], files::server(files, MinVersion::Tls13).err())
+/// Returns the reasons why clients of the `advertised` address cannot be served with `files`.
+pub(crate) fn server(files: &CertificateFiles, advertised: Option<&str>) -> Vec<LoadError> {
+    let host = advertised.map(name::host_of);
+    let loaded = files::pair(files).and_then(|pair| {
+        pair.check(&files.certificate, host.as_deref())?;
+        files::server_with(files, pair, MinVersion::Tls13)
+    });
+    faults([&files.certificate, &files.key], loaded.err())
 }
 
 /// Returns the reasons why `node` of `cluster` cannot use `files`, or why other nodes would refuse
 /// its certificate.
 pub(crate) fn peer(files: &NodeFiles, node: NodeId, cluster: &str) -> Vec<LoadError> {
     let required = [&files.own.certificate, &files.own.key, &files.authorities];
-    let load = |pair| peers::load(files, pair, IfRevoked::Fail, node, cluster, MinVersion::Tls13);
-    let loaded = files::pair(&files.own).and_then(load);
+    let loaded = files::pair(&files.own).and_then(|pair| {
+        pair.check(&files.own.certificate, None)?;
+        peers::load(files, pair, IfRevoked::Fail, node, cluster, MinVersion::Tls13)
+    });
     faults(required.into_iter().chain(&files.revoked), loaded.err())
 }
 
@@ -44,21 +49,6 @@ fn faults<'a>(
 pub(crate) fn names_and_expiry(
     files: &CertificateFiles,
 ) -> Result<(Vec<String>, UnixSeconds), LoadError> {
-    let (chain, expires) = chain(files)?;
-    Ok((chain.first().map(name::all_names).unwrap_or_default(), expires))
-}
-
-/// Whether a client that connects to `address` (`host:port` or a URL) would refuse the certificate
-/// because it does not name that host. Returns `false` if the certificate cannot be read.
-pub(crate) fn lacks_host(files: &CertificateFiles, address: &str) -> bool {
-    let Ok((chain, _)) = chain(files) else { return false };
-    let url: Uri = address.parse().unwrap_or_default();
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    chain.first().is_some_and(|leaf| !name::is_valid_for(leaf, host))
-}
-
-fn chain(
-    CertificateFiles { certificate, .. }: &CertificateFiles,
-) -> Result<(Vec<CertificateDer<'static>>, UnixSeconds), LoadError> {
-    files::chain(certificate, &files::read(certificate, &mut Sha256::new())?)
+    let Pair { chain, validity, .. } = files::pair(files)?;
+    Ok((chain.first().map(name::all_names).unwrap_or_default(), validity.expires))
 }

@@ -15,6 +15,8 @@ pub(crate) mod name;
 mod operators;
 pub(crate) mod peers;
 mod reload;
+mod revocations;
+mod validity;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -26,6 +28,7 @@ use sha2::{Digest as _, Sha256};
 pub use self::{
     files::{CertificateFiles, LoadError, MinVersion, NodeFiles},
     name::{node_name, operator_name},
+    validity::Validity,
 };
 pub(crate) use self::{name::server_name, operators::ClientCertificate, reload::Certificate};
 use self::{
@@ -48,9 +51,9 @@ pub struct Tls {
     pub expiry_warning: Duration,
 }
 
-/// Whether other machines can reach `listener`. If they cannot, the public and admin listeners do
-/// not use the node's certificate, so that a proxy or a command on this machine needs no TLS.
-pub fn is_reachable(listener: SocketAddr) -> bool {
+/// Whether other machines can reach `listener`. If they cannot, the public listener does not use
+/// the node's certificate, so that a proxy on this machine needs no TLS.
+pub(crate) fn is_reachable(listener: SocketAddr) -> bool {
     !listener.ip().to_canonical().is_loopback()
 }
 
@@ -59,7 +62,7 @@ pub(crate) type ListenerTls = Box<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
 /// Returns the configuration of a TLS client that trusts the CA certificates in the file `path`.
 pub(crate) fn client(path: &Path) -> Result<ClientConfig, LoadError> {
-    let roots = files::authorities(path, &files::read(path, &mut Sha256::new())?)?;
+    let roots = files::authorities(path, files::read(path, &mut Sha256::new())?)?;
     let unusable = |error| LoadError::new(path, format!("cannot be used: {error}"));
     let config = ClientConfig::builder_with_provider(files::provider());
     let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
@@ -87,16 +90,24 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    /// Loads the files of `tls` for `node` of `cluster`.
-    pub(crate) fn load(tls: &Tls, node: NodeId, cluster: &str) -> Result<Self, LoadError> {
+    /// Loads the files of `tls` for `node` of `cluster`. Clients reach its `listener` at the
+    /// `advertised` address.
+    pub(crate) fn load(
+        tls: &Tls,
+        node: NodeId,
+        cluster: &str,
+        listener: SocketAddr,
+        advertised: &str,
+    ) -> Result<Self, LoadError> {
         let mut all = Vec::new();
+        let mut host = Some(name::host_of(advertised));
         let min_version = tls.public_min_version;
 
         let mut public = None;
         if let Some(files) = tls.public.clone() {
             let paths = files.clone();
             let configure = move |pair, _| files::server_with(&files, pair, min_version);
-            let (current, certificate) = reload::load("public", paths, configure)?;
+            let (current, certificate) = reload::load("public", paths, host.take(), configure)?;
             all.push(certificate);
             public = Some(current);
         }
@@ -108,7 +119,8 @@ impl Certificates {
             let configure = move |pair, if_revoked| {
                 peers::load(&files, pair, if_revoked, node, &cluster, min_version)
             };
-            let (current, certificate) = reload::load("node", paths, configure)?;
+            let host = host.filter(|_| is_reachable(listener));
+            let (current, certificate) = reload::load("node", paths, host, configure)?;
             all.push(certificate);
             own = Some(current);
         }
@@ -125,9 +137,15 @@ impl Certificates {
         Some(Box::new(move || Arc::clone(&own.get().public)))
     }
 
-    pub(crate) fn for_operators(&self, listener: SocketAddr) -> Option<ListenerTls> {
-        let own = self.own.clone().filter(|_| is_reachable(listener))?;
+    pub(crate) fn for_operators(&self) -> Option<ListenerTls> {
+        let own = self.own.clone()?;
         Some(Box::new(move || Arc::clone(&own.get().admin)))
+    }
+
+    /// What the node reports as the values of `tls.ca` and `tls.crl`: fingerprints of what is in
+    /// use. A list that revokes nothing counts as not set.
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (&'static str, Option<String>)> {
+        self.own.iter().flat_map(|own| own.get().fingerprints.clone())
     }
 
     /// Returns the verifier for operators' client certificates, with the current CAs and

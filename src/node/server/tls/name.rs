@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use axum::http::Uri;
 use oncekey_types::NodeId;
 use rustls::{
     client::verify_server_name,
@@ -67,6 +68,12 @@ pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
 pub(super) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
     ServerName::try_from(host).is_ok_and(|host| verify_server_name(&certificate, &host).is_ok())
+}
+
+/// The host that a client expects in the certificate at `address`, which is `host:port` or a URL.
+pub(super) fn host_of(address: &str) -> String {
+    let url: Uri = address.parse().unwrap_or_default();
+    url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned()
 }
 
 /// The DNS names and IP addresses that `certificate` is for.

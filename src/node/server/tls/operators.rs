@@ -19,7 +19,10 @@ use rustls::{
 };
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::name::{has_name, operator_name};
+use super::{
+    name::{has_name, operator_name},
+    validity::Validity,
+};
 
 /// How long an expired certificate still raises the alarm. Its holder may have left for good.
 const EXPIRED_SHOWN_FOR_S: u64 = 7 * 24 * 60 * 60;
@@ -71,7 +74,7 @@ pub(super) struct KnownOperators(Mutex<BTreeMap<String, KnownOperator>>);
 
 struct KnownOperator {
     certificate: Arc<ClientCertificate>,
-    expires: UnixSeconds,
+    validity: Validity,
 }
 
 impl KnownOperators {
@@ -81,32 +84,35 @@ impl KnownOperators {
         let parsed = X509Certificate::from_der(&certificate.leaf);
         let (_, parsed) = parsed.map_err(|error| format!("cannot be read: {error}"))?;
         let subject = parsed.subject().to_string();
-        let expires = UnixSeconds(parsed.validity().not_after.timestamp().try_into().unwrap_or(0));
+        let validity = Validity::of(&parsed);
 
-        let known = KnownOperator { certificate: Arc::clone(certificate), expires };
+        let known = KnownOperator { certificate: Arc::clone(certificate), validity };
         let name = format!("{subject}, serial {}", hex::encode_upper(parsed.raw_serial()));
         self.0.lock().insert(subject, known);
         Ok(name)
     }
 
-    /// The subject and the expiry time of the certificate that expires first, if that is within
-    /// `warning` of `now`. Forgets those that `verifier` no longer accepts, such as revoked ones.
+    /// The subject and the expiry time of the first certificate that is expiring. Forgets those that
+    /// `verifier` no longer accepts, such as revoked ones, and short-lived ones, which a person gets
+    /// for one day's work and lets expire.
     pub(super) fn next_expiring(
         &self,
         verifier: &OperatorVerifier,
         now: UnixSeconds,
         warning: Duration,
     ) -> Option<(String, UnixSeconds)> {
-        let is_expiring = |known: &KnownOperator| known.expires.0 < now.0 + warning.as_secs();
+        let is_expiring = |known: &KnownOperator| known.validity.is_expiring(now, warning);
         let is_retired = |known: &KnownOperator| {
-            known.expires.0 + EXPIRED_SHOWN_FOR_S < now.0
+            known.validity.expires.0 + EXPIRED_SHOWN_FOR_S < now.0
+                || known.validity.is_short_lived(warning)
                 || verifier.verify(&known.certificate).is_err()
         };
 
         let mut all = self.0.lock();
         all.retain(|_, known| !(is_expiring(known) && is_retired(known)));
-        let (subject, first) = all.iter().min_by_key(|(_, known)| known.expires)?;
-        is_expiring(first).then(|| (subject.clone(), first.expires))
+        let expiring = all.iter().filter(|(_, known)| is_expiring(known));
+        let (subject, first) = expiring.min_by_key(|(_, known)| known.validity.expires)?;
+        Some((subject.clone(), first.validity.expires))
     }
 }
 

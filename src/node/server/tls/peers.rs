@@ -5,7 +5,7 @@
 //! revocations. A certificate that expires or is revoked also stops being accepted on connections
 //! that are already open.
 
-use std::{io, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use oncekey_raft::environment::{Layered, PeerSecurity, Proof, SecuredStream, Stream};
@@ -21,6 +21,7 @@ use rustls::{
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
     version::TLS13,
 };
+use sha2::{Digest as _, Sha256};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{
@@ -28,6 +29,7 @@ use super::{
     name::{node_of, server_name},
     operators::OperatorVerifier,
     reload::Reloadable,
+    revocations::Revocations,
 };
 
 /// The TLS configurations that use the node's certificate. A reload replaces all of them together.
@@ -39,6 +41,8 @@ pub(super) struct NodeTls {
     pub(super) dialling: Arc<ClientConfig>,
     /// For connections that other nodes open to this node.
     pub(super) accepting: Arc<ServerConfig>,
+    /// Fingerprints of the CAs and of what is revoked, by their setting, which nodes compare.
+    pub(super) fingerprints: [(&'static str, Option<String>); 2],
     verifiers: Verifiers,
 }
 
@@ -53,36 +57,36 @@ pub(super) fn load(
     public_min_version: MinVersion,
 ) -> Result<Loaded<NodeTls>, LoadError> {
     let unusable = |reason: String| LoadError::new(&files.own.certificate, reason);
+    let foreign = |reason| LoadError::foreign(&files.own.certificate, reason);
     let mismatch = |error| files.own.mismatch(&error);
 
     // The certificate must name this node.
     match chain.first().map(|leaf| node_of(leaf, cluster)) {
         Some(Ok(named)) if named == node => {}
         Some(Ok(named)) => {
-            return Err(unusable(format!("is that of node {named}, this is node {node}")));
+            return Err(foreign(format!("is that of node {named}, this is node {node}")));
         }
-        Some(Err(reason)) => return Err(unusable(reason)),
+        Some(Err(reason)) => return Err(foreign(reason)),
         None => return Err(unusable("is missing".to_owned())),
     }
 
     // Verify our own certificate as the other nodes will.
     let path = &files.authorities;
-    let roots = files::authorities(path, &files::read(path, &mut digest)?)?;
+    let roots = files::authorities(path, files::read(path, &mut digest)?)?;
     let revoked = match &files.revoked {
-        Some(path) => {
-            let lists = files::revocations(path, &files::read(path, &mut digest)?)?;
-            files::check_issuers(path, &lists, &roots, &chain)?;
-            lists
-        }
-        None => Vec::new(),
+        Some(path) => Revocations::parse(path, files::read(path, &mut digest)?, &roots, &chain)?,
+        None => Revocations::default(),
     };
-    let verifiers = Verifiers::new(roots, revoked, cluster).map_err(|error| {
+    let keys = roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()).collect();
+    let fingerprints = [("tls.ca", fingerprint(&keys)), ("tls.crl", fingerprint(&revoked.serials))];
+    let verifiers = Verifiers::new(roots, revoked.lists, cluster).map_err(|error| {
+        let path = files.revoked.as_ref().unwrap_or(path);
         LoadError::new(path, format!("cannot be used to check other nodes: {error}"))
     })?;
     match verifiers.verify(&chain) {
         Ok(()) => {}
-        // Other nodes refuse a certificate that is expired or not yet valid. The node may start
-        // anyway, because the certificate can be replaced while the node runs.
+        // `Pair::check` refuses such a certificate when it is new. One that has expired in use must
+        // not keep new CAs and revocation lists from taking effect.
         Err(Error::InvalidCertificate(
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
@@ -93,6 +97,12 @@ pub(super) fn load(
             if if_revoked == IfRevoked::Fail {
                 return Err(unusable("is revoked; give the node a new certificate".to_owned()));
             }
+        }
+        Err(Error::InvalidCertRevocationList(error)) => {
+            return Err(unusable(format!(
+                "cannot be checked against tls.crl ({error:?}); its CA must have signed the list, and \
+                 must not share its name with another CA"
+            )));
         }
         Err(error) => {
             return Err(unusable(format!("would be refused by the other nodes: {error}")));
@@ -129,8 +139,14 @@ pub(super) fn load(
     dialling.enable_sni = false;
     let dialling = Arc::new(dialling);
 
-    let value = NodeTls { public, admin, operators, dialling, accepting, verifiers };
-    Ok(Loaded { value, digest: sha2::Digest::finalize(digest).into() })
+    let value = NodeTls { public, admin, operators, dialling, accepting, fingerprints, verifiers };
+    Ok(Loaded { value, digest: digest.finalize().into() })
+}
+
+/// A short hash of `items`, unless there are none.
+fn fingerprint(items: &BTreeSet<Vec<u8>>) -> Option<String> {
+    let hash = items.iter().fold(Sha256::new(), |all, item| all.chain_update(Sha256::digest(item)));
+    (!items.is_empty()).then(|| format!("fingerprint {}", hex::encode(&hash.finalize()[..4])))
 }
 
 pub(crate) struct Verifiers {
@@ -153,12 +169,10 @@ impl Verifiers {
         // A CA without a revocation list has revoked nothing.
         let chains = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .with_crls(revoked.iter().cloned())
-            .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()?;
         let dialling_peers = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .with_crls(revoked)
-            .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()?;
 

@@ -1,19 +1,19 @@
 //! Certificates that are reloaded when their files change.
 //!
-//! A new certificate is used only if it is valid now, and for all names of the old one.
-//! Otherwise the old certificate stays in use. New CAs and revocation lists take effect even then,
-//! and even if they revoke the node's own certificate, because they may lock out a thief.
+//! A new certificate is used only if the node could start with it, and if it has all names of the
+//! old one. Otherwise the old certificate stays in use. New CAs and revocation lists take effect
+//! even then, and even if they revoke the node's own certificate, because they may lock out a thief.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use oncekey_types::UnixSeconds;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{
     files::{self, CertificateFiles, IfRevoked, LoadError, Loaded, Pair},
     name,
+    validity::Validity,
 };
 
 /// Time between two warnings about the same certificate.
@@ -33,6 +33,8 @@ impl<T> Reloadable<T> {
 pub(crate) struct Certificate {
     pub(crate) label: &'static str,
     files: CertificateFiles,
+    /// The host at which clients expect this certificate, if they get it.
+    host: Option<String>,
     install: Install,
     status: Mutex<Status>,
 }
@@ -57,9 +59,11 @@ struct Status {
 pub(super) fn load<T: Send + Sync + 'static>(
     label: &'static str,
     files: CertificateFiles,
+    host: Option<String>,
     configure: impl Fn(Pair, IfRevoked) -> Result<Loaded<T>, LoadError> + Send + Sync + 'static,
 ) -> Result<(Arc<Reloadable<T>>, Arc<Certificate>), LoadError> {
     let pair = files::pair(&files)?;
+    pair.check(&files.certificate, host.as_deref())?;
     let Loaded { value, digest } = configure(pair.clone(), IfRevoked::Fail)?;
     let current = Arc::new(Reloadable(RwLock::new(Arc::new(value))));
 
@@ -73,25 +77,19 @@ pub(super) fn load<T: Send + Sync + 'static>(
     });
 
     let status = Status { pair, digest, reloads: 0, failures: 0, last_error: None, warned: None };
-    Ok((current, Arc::new(Certificate { label, files, install, status: Mutex::new(status) })))
+    Ok((current, Arc::new(Certificate { label, files, host, install, status: Mutex::new(status) })))
 }
 
 /// Fails if clients could refuse the `new` certificate at `path`, although they accept the `old`
 /// one.
-fn check_renewal(path: &Path, old: &Pair, new: &Pair) -> Result<(), LoadError> {
+fn check_renewal(path: &Path, host: Option<&str>, old: &Pair, new: &Pair) -> Result<(), LoadError> {
     let (Some(old_leaf), Some(new_leaf)) = (old.chain.first(), new.chain.first()) else {
         return Ok(());
     };
     if old.chain == new.chain {
         return Ok(());
     }
-
-    let is_valid_now = new.chain.iter().all(|certificate| {
-        X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())
-    });
-    if !is_valid_now {
-        return Err(LoadError::new(path, "has expired, or is not valid yet"));
-    }
+    new.check(path, host)?;
 
     let listed = name::all_names(new_leaf);
     let mut missing = name::all_names(old_leaf);
@@ -108,8 +106,8 @@ fn check_renewal(path: &Path, old: &Pair, new: &Pair) -> Result<(), LoadError> {
 }
 
 impl Certificate {
-    pub(crate) fn expires(&self) -> UnixSeconds {
-        self.status.lock().pair.expires
+    pub(crate) fn validity(&self) -> Validity {
+        self.status.lock().pair.validity
     }
 
     /// How often changed files were loaded, and how often they were refused.
@@ -127,7 +125,7 @@ impl Certificate {
     pub(crate) fn reload(&self) {
         let old = self.status.lock().pair.clone();
         let renewed = files::pair(&self.files).and_then(|new| {
-            check_renewal(&self.files.certificate, &old, &new)?;
+            check_renewal(&self.files.certificate, self.host.as_deref(), &old, &new)?;
             self.use_pair(new, IfRevoked::Fail)
         });
 
@@ -156,7 +154,8 @@ impl Certificate {
             return Ok(());
         }
 
-        tracing::info!(certificate = self.label, expires = pair.expires.0, "certificate reloaded");
+        let expires = pair.validity.expires.0;
+        tracing::info!(certificate = self.label, expires, "certificate reloaded");
         let mut status = self.status.lock();
         status.pair = pair;
         status.digest = digest;
@@ -165,12 +164,12 @@ impl Certificate {
         Ok(())
     }
 
-    /// Logs a warning, at most once a day, if the certificate expires within `warning` of `now`.
+    /// Logs a warning, at most once a day, if the certificate [is expiring](Validity::is_expiring).
     pub(crate) fn warn_if_expiring(&self, now: UnixSeconds, warning: Duration) {
         let mut status = self.status.lock();
-        let left_s = status.pair.expires.0.saturating_sub(now.0);
+        let left_s = status.pair.validity.left_s(now);
         let lately = status.warned.is_some_and(|at| at.elapsed() < WARNING_INTERVAL);
-        if left_s > warning.as_secs() || lately {
+        if !status.pair.validity.is_expiring(now, warning) || lately {
             return;
         }
 

@@ -1,5 +1,6 @@
 use std::{fs, io, path::PathBuf, time::Duration};
 
+use oncekey_http::Pem;
 use oncekey_raft::environment::{Layered, Proof, SecuredStream};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
@@ -102,6 +103,15 @@ struct Node {
 
 impl Node {
     fn try_new(node: u64, make: impl FnOnce(&Path) -> NodeFiles) -> Result<Self, LoadError> {
+        Self::listening_at("127.0.0.1:8080", node, make)
+    }
+
+    fn listening_at(
+        advertised: &str,
+        node: u64,
+        make: impl FnOnce(&Path) -> NodeFiles,
+    ) -> Result<Self, LoadError> {
+        let listener = advertised.parse().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let tls = Tls {
             public_min_version: super::MinVersion::Tls12,
@@ -110,7 +120,7 @@ impl Node {
             poll_interval: Duration::from_secs(10),
             expiry_warning: Duration::from_secs(1),
         };
-        let certificates = Certificates::load(&tls, NodeId(node), "test")?;
+        let certificates = Certificates::load(&tls, NodeId(node), "test", listener, advertised)?;
         Ok(Self { dir, certificates })
     }
 
@@ -207,10 +217,10 @@ fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
     let own_key: File = |files| &files.own.key;
     let authorities: File = |files| &files.authorities;
     for (file, text, reason) in [
-        (own_key, key, "node-key.pem has no private key in PEM"),
+        (own_key, key, "node-key.pem has a damaged PEM block"),
         (own_key, &*other_key, "node.pem cannot be used with"),
-        (own, "", "node.pem has no certificate in PEM"),
-        (authorities, "x", "ca.pem has no certificate in PEM"),
+        (own, "", "node.pem is empty or not PEM"),
+        (authorities, "x", "ca.pem is empty or not PEM"),
         (authorities, &*other_ca, "would be refused by the other nodes"),
     ] {
         let error = refusal(&|dir| {
@@ -226,7 +236,7 @@ fn a_certificate_that_other_nodes_would_refuse_is_refused_at_once() {
         })
     });
     assert!(usage.contains("would be refused by the other nodes"), "{usage}");
-    assert!(refusal(&files).contains("node.pem cannot be read"));
+    assert!(refusal(&files).contains("node.pem: No such file"));
 }
 
 #[tokio::test]
@@ -265,11 +275,11 @@ async fn an_invalid_file_leaves_the_old_certificate_in_use() {
     fs::write(&certificate, valid).unwrap();
     first.certificate().reload();
     assert_eq!(first.certificate().reloads(), (0, 1), "nothing has changed");
-    let before = first.certificate().expires();
+    let before = first.certificate().validity().expires;
     ca.issue(first.dir.path(), &[&name(1)], |params| params.not_after = date_time_ymd(2100, 1, 1));
     first.certificate().reload();
     assert_eq!(first.certificate().reloads(), (1, 1));
-    assert!(first.certificate().expires() < before);
+    assert!(first.certificate().validity().expires < before);
     assert!(agree(&first, &second).await);
 }
 
@@ -382,20 +392,67 @@ async fn an_expiring_operator_is_remembered_until_the_certificate_is_revoked_or_
     assert!(!warns(-13));
 }
 
-#[tokio::test]
-async fn a_node_starts_with_an_expired_certificate_which_others_refuse() {
+#[test]
+fn a_start_and_a_dry_run_refuse_a_certificate_that_clients_would_refuse() {
     let ca = Ca::new("one");
-    let node = Node::new(1, &ca);
-    let late = Node::try_new(2, |dir| {
-        ca.issue(dir, &[&name(2)], |params| params.not_after = date_time_ymd(2020, 1, 1))
+    let own = name(1);
+    for (host, first_year, last_year, reason) in [
+        ("192.0.2.2", 2020, 2100, "is not valid for the advertised host 192.0.2.1"),
+        ("192.0.2.1", 2020, 2021, "has expired"),
+        ("192.0.2.1", 2099, 2100, "is not valid yet"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ca.issue(dir.path(), &[&own, host], |params| {
+            params.not_before = date_time_ymd(first_year, 1, 1);
+            params.not_after = date_time_ymd(last_year, 1, 1);
+        });
+        let error = Node::listening_at("192.0.2.1:8080", 1, |_| files.clone()).err().unwrap();
+        assert!(error.to_string().contains(reason) && !error.is_foreign, "{error}");
+        assert_eq!(inspect::server(&files.own, Some("192.0.2.1:8080")), [error]);
+    }
+}
+
+#[tokio::test]
+async fn each_list_of_a_file_takes_effect_or_the_file_is_refused() {
+    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let with_lists = |lists: String| {
+        Node::try_new(1, |dir| {
+            let files = old.node(dir, 1, 1);
+            fs::write(&files.authorities, format!("{}{}", old.pem.trim_end(), new.pem)).unwrap();
+            fs::write(dir.join("crl.pem"), lists).unwrap();
+            NodeFiles { revoked: Some(dir.join("crl.pem")), ..files }
+        })
+    };
+
+    let node = with_lists(format!("{}\u{feff}{}", old.revoke(99), new.revoke(7))).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let thief = new.issue(dir.path(), &["operator.test.oncekey"], |params| {
+        params.serial_number = Some(7.into());
     });
-    let late = late.unwrap();
-    assert!(connect(&late, &node).await.1.is_err());
-    assert!(connect(&node, &late).await.0.is_err());
-    // It is replaced without a restart.
-    ca.node(late.dir.path(), 2, 22);
-    late.certificate().reload();
-    assert!(agree(&node, &late).await);
+    let presented = Arc::new(present(&node, &thief.own, &TLS13).await.unwrap());
+    assert_eq!(node.certificates.verify_operator(&presented).unwrap_err(), "is revoked");
+
+    let error = with_lists(old.revoke(98) + &old.revoke(99)).err().unwrap();
+    assert!(error.to_string().contains("has two lists of the CA CN=old"), "{error}");
+}
+
+#[test]
+fn nodes_report_the_same_only_if_they_trust_and_revoke_the_same() {
+    let ca = Ca::new("one");
+    let reported = |list: String, other_ca: &str| {
+        let node = Node::try_new(1, |dir| {
+            let files = ca.node(dir, 1, 1);
+            fs::write(&files.authorities, format!("{other_ca}{}", ca.pem)).unwrap();
+            fs::write(dir.join("crl.pem"), list).unwrap();
+            NodeFiles { revoked: Some(dir.join("crl.pem")), ..files }
+        });
+        Vec::from_iter(node.unwrap().certificates.fingerprints())
+    };
+
+    let first = reported(ca.revoke(98), "");
+    assert_eq!(reported(ca.revoke(98), &ca.pem), first);
+    assert_ne!(reported(ca.revoke(99), ""), first);
+    assert_ne!(reported(ca.revoke(98), &Ca::new("two").pem), first);
 }
 
 /// Connects to the admin listener of node 1 with `own`, and returns what that learns.
@@ -410,9 +467,11 @@ async fn present(
     let client = ClientConfig::builder_with_provider(oncekey_http::crypto_provider().into())
         .with_protocol_versions(&[version])
         .unwrap()
-        .with_root_certificates(files::authorities(&ca, &fs::read(&ca)?).unwrap())
+        .with_root_certificates(
+            files::authorities(&ca, Pem::parse(&fs::read(&ca)?).unwrap()).unwrap(),
+        )
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
-    let server = node.certificates.for_operators("0.0.0.0:9080".parse().unwrap()).unwrap();
+    let server = node.certificates.for_operators().unwrap();
 
     let (here, there) = duplex(64 * 1024);
     let dialling = TlsConnector::from(Arc::new(client)).connect(name(1).try_into().unwrap(), here);
@@ -459,11 +518,10 @@ async fn only_a_valid_certificate_for_the_operators_name_and_its_key_make_an_ope
 }
 
 #[test]
-fn the_certificate_of_the_node_serves_clients_and_operators_beyond_loopback() {
+fn the_certificate_of_the_node_serves_clients_beyond_loopback() {
     let Node { certificates, .. } = Node::new(1, &Ca::new("one"));
     for (listener, has_tls) in [("0.0.0.0:1", true), ("127.0.0.1:1", false), ("[::1]:1", false)] {
         assert_eq!(certificates.for_clients(listener.parse().unwrap()).is_some(), has_tls);
-        assert_eq!(certificates.for_operators(listener.parse().unwrap()).is_some(), has_tls);
     }
 }
 
@@ -510,7 +568,8 @@ async fn every_kind_of_connection_has_a_post_quantum_key_exchange_if_the_client_
     for curve in [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1] {
         let mut provider = oncekey_http::crypto_provider();
         provider.kx_groups.retain(|group| group.name() == curve);
-        let roots = files::authorities(node.dir.path(), ca.pem.as_bytes()).unwrap();
+        let roots =
+            files::authorities(node.dir.path(), Pem::parse(ca.pem.as_bytes()).unwrap()).unwrap();
         let classical = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&[&TLS13])
             .unwrap()

@@ -1,4 +1,7 @@
 //! A cache of records from the engine. `shard` describes how it stays consistent.
+//!
+//! A record may stay here for months, and memory can flip bits. So each has a checksum, and one that
+//! fails it is read from the disk again.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -8,11 +11,12 @@ use std::{
 use oncekey_types::limits::RECORD_MAX_BYTES;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, OptionsBuilder, Weighter};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::engine::KeyspaceId;
 
 /// Approximate memory of a record besides its key and value.
-const RECORD_OVERHEAD_BYTES: u64 = 96;
+const RECORD_OVERHEAD_BYTES: u64 = 104;
 /// Typical size of a record, to estimate their number.
 const RECORD_TYPICAL_BYTES: u64 = 256;
 /// The bounds of the number of parts into which the cache is divided, each with its own lock.
@@ -21,7 +25,7 @@ const PARTS_MAX: u64 = 256;
 
 /// One cache for all shards.
 pub(super) struct RecordCache {
-    records: Cache<Key, Arc<[u8]>, ByBytes, ahash::RandomState>,
+    records: Cache<Key, Value, ByBytes, ahash::RandomState>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -44,11 +48,27 @@ impl Equivalent<Key> for KeyRef<'_> {
 }
 
 #[derive(Clone)]
+struct Value {
+    bytes: Arc<[u8]>,
+    checksum: u64,
+}
+
+impl Value {
+    fn new(key: &[u8], bytes: &[u8]) -> Self {
+        Self { bytes: bytes.into(), checksum: checksum(key, bytes) }
+    }
+}
+
+fn checksum(key: &[u8], value: &[u8]) -> u64 {
+    xxh3_64_with_seed(value, xxh3_64(key))
+}
+
+#[derive(Clone)]
 struct ByBytes;
 
-impl Weighter<Key, Arc<[u8]>> for ByBytes {
-    fn weight(&self, key: &Key, value: &Arc<[u8]>) -> u64 {
-        RECORD_OVERHEAD_BYTES + (key.key.len() + value.len()) as u64
+impl Weighter<Key, Value> for ByBytes {
+    fn weight(&self, key: &Key, value: &Value) -> u64 {
+        RECORD_OVERHEAD_BYTES + (key.key.len() + value.bytes.len()) as u64
     }
 }
 
@@ -72,11 +92,27 @@ impl RecordCache {
     }
 
     pub(super) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Arc<[u8]>> {
-        self.records.get(&KeyRef { keyspace, key })
+        let cached = KeyRef { keyspace, key };
+        let value = self.records.get(&cached)?;
+        if value.checksum != checksum(key, &value.bytes) {
+            tracing::error!("a cached record was damaged and is read again; check the memory");
+            self.records.remove(&cached);
+            return None;
+        }
+        Some(value.bytes)
+    }
+
+    /// Evicts the record at `key` unless it is `value`. It may have been damaged before it got its
+    /// checksum, in a block that the engine had cached. If it is only newer, nothing is lost.
+    pub(super) fn confirm(&self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) {
+        let cached = KeyRef { keyspace, key };
+        if self.records.peek(&cached).is_some_and(|found| *found.bytes != *value) {
+            self.records.remove(&cached);
+        }
     }
 
     pub(super) fn insert(&self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) {
-        self.records.insert(Key { keyspace, key: key.into() }, value.into());
+        self.records.insert(Key { keyspace, key: key.into() }, Value::new(key, value));
     }
 
     /// Updates a cached record. Does not insert new ones, because most written records are never
@@ -86,8 +122,8 @@ impl RecordCache {
         match value {
             Some(value) if self.records.contains_key(&cached) => {
                 // Fails if the record has been evicted meanwhile.
-                let key = Key { keyspace, key: key.into() };
-                let _ = self.records.replace(key, value.into(), true);
+                let value = Value::new(key, value);
+                let _ = self.records.replace(Key { keyspace, key: key.into() }, value, true);
             }
             Some(_) => {}
             None => {
@@ -110,6 +146,22 @@ mod tests {
     use oncekey_types::ShardId;
 
     use super::*;
+
+    #[test]
+    fn a_record_with_a_flipped_bit_is_not_served() {
+        let keyspace = KeyspaceId { shard: ShardId(0), generation: 1 };
+        let cache = RecordCache::new(64 << 20);
+        let flipped = Value { bytes: [6].into(), ..Value::new(b"key", &[7]) };
+        cache.records.insert(Key { keyspace, key: b"key"[..].into() }, flipped);
+        assert_eq!(cache.get(keyspace, b"key"), None);
+
+        // This one was damaged before it was cached, which only a scrub can notice.
+        cache.insert(keyspace, b"key", &[6]);
+        cache.confirm(keyspace, b"key", &[6]);
+        assert!(cache.get(keyspace, b"key").is_some());
+        cache.confirm(keyspace, b"key", &[7]);
+        assert_eq!(cache.get(keyspace, b"key"), None);
+    }
 
     #[test]
     fn the_largest_record_fits_into_any_cache_of_64_mib_or_more() {

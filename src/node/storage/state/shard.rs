@@ -124,7 +124,7 @@ impl ShardStore {
         let shard = &self.shard;
         let mut flushing = shard.flushing.lock();
         shard.flush(&mut flushing)?;
-        Ok(ShardView::new(shard.generation()))
+        Ok(ShardView::new(shard.generation(), Arc::clone(&shard.cache)))
     }
 
     /// The number of the current generation, which changes whenever a snapshot is installed. Never

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 
+use super::cache::RecordCache;
 use super::engine::{ChangeRef, FileCheck, Keyspace, KeyspaceId, Reader};
 use super::{EngineError, Record, key};
 
@@ -28,13 +29,14 @@ pub struct ShardView {
     source: Box<dyn Reader>,
     /// Keeps the keyspace from being deleted when a Raft snapshot is installed in its place.
     generation: Arc<Generation>,
+    cache: Arc<RecordCache>,
 }
 
 impl ShardView {
-    pub(super) fn new(generation: Arc<Generation>) -> Self {
+    pub(super) fn new(generation: Arc<Generation>, cache: Arc<RecordCache>) -> Self {
         let snapshot = generation.keyspace.snapshot();
         let source = snapshot.unwrap_or_else(|| Box::new(generation.live_view()));
-        Self { source, generation }
+        Self { source, generation, cache }
     }
 
     pub fn header(&self) -> Result<Option<Vec<u8>>, EngineError> {
@@ -50,6 +52,11 @@ impl ShardView {
     /// blocks that are cached.
     pub fn file_checks(&self) -> Vec<FileCheck> {
         Arc::clone(&self.generation.keyspace).file_checks()
+    }
+
+    /// Makes sure that the cache has nothing else for `key` than the `value` that a scrub has read.
+    pub fn confirm_cached(&self, key: &[u8], value: &[u8]) {
+        self.cache.confirm(self.generation.id, key, value);
     }
 
     /// The first records with `from <= key` and, if given, `key < to`, up to `limit`. On an engine

@@ -46,8 +46,8 @@ pub enum Preset {
 /// value of the `preset`.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record))]
 pub struct Options {
-    /// The URL of the load balancer, or those of up to 64 nodes, as `https://host:port` or,
-    /// without TLS, `host:port`.
+    /// The URL of the load balancer, or those of up to 64 nodes, as `https://host:port` or
+    /// `http://host:port`. Without a scheme, only `localhost` and loopback addresses get no TLS.
     pub nodes: Vec<String>,
     /// Returns the user's token. It is called for every request, so cache the token. If it keeps
     /// throwing until the `deadline`, a call that needs a token fails with the error `Unavailable`.

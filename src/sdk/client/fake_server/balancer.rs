@@ -62,7 +62,8 @@ impl Balancer {
 
     /// The default settings, with this many endpoints.
     pub(crate) fn config(endpoints: usize) -> HttpConfig {
-        let endpoints = (0..endpoints).map(|number| format!("keys-{number}:80").parse().unwrap());
+        let endpoints =
+            (0..endpoints).map(|number| format!("http://keys-{number}:80").parse().unwrap());
         HttpConfig::new(endpoints.collect(), "anyone".parse().unwrap()).unwrap()
     }
 

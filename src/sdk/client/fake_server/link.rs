@@ -86,7 +86,7 @@ impl Link {
     }
 
     pub(crate) fn transport(&self) -> HttpTransport {
-        let endpoints = NODES.map(|node| node.parse().unwrap());
+        let endpoints = NODES.map(|node| format!("http://{node}").parse().unwrap());
         let config = HttpConfig::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
         let link = self.clone();
         HttpTransport::with_dial(config, dial(move |address| link.clone().connect(address)))

@@ -101,7 +101,7 @@ impl Regions {
 
     /// A transport without connections, whose endpoints are in this `order`.
     pub(crate) fn transport<const N: usize>(&self, order: [Region; N]) -> HttpTransport {
-        let endpoints = order.map(|region| region.address().parse().unwrap());
+        let endpoints = order.map(|region| format!("http://{}", region.address()).parse().unwrap());
         let config = HttpConfig::new(endpoints.into(), CallerId::new("anyone").unwrap()).unwrap();
         let regions = self.clone();
         HttpTransport::with_dial(config, dial(move |address| regions.clone().connect(address)))

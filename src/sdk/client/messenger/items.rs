@@ -3,11 +3,8 @@
 
 use std::fmt;
 
-use oncekey_trust::{
-    Lookups, TrustEvent, TrustRecord, Verification,
-    protocol::{Escaped, Reason},
-};
-use oncekey_types::{DeviceId, TimestampMs, UserId, debug_only};
+use oncekey_trust::{Lookups, TrustEvent, TrustRecord, Verification, protocol::Reason};
+use oncekey_types::{DeviceId, Escaped, TimestampMs, UserId, debug_only};
 use oncekey_x3dh::Address;
 
 use crate::keystore::queues::{InboxId, OutboxId};

@@ -14,7 +14,6 @@ mod contact_code;
 mod decision;
 mod device_list;
 pub mod encoding;
-mod escaped;
 mod ids;
 mod pairing;
 mod reason;
@@ -25,7 +24,6 @@ pub use clock::{CLOCK_TOLERANCE, Clock, ConfirmedTime, Correction, Expiry, Readi
 pub use contact_code::{ContactCode, ContactCodeError, SharedAccessKey};
 pub use decision::TrustDecision;
 pub use device_list::{DeviceListRefused, ListChange, PinnedDeviceList};
-pub use escaped::Escaped;
 pub use ids::{Fingerprint, PeerDevice, SessionId};
 pub use pairing::{PairingProof, PairingSecret};
 pub use reason::Reason;

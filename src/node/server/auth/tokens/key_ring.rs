@@ -2,14 +2,15 @@
 //!
 //! A file is reloaded every few seconds, and a URL as often as configured. Both are also reloaded
 //! when no key verifies a token, but at most every ten seconds. If new keys cannot be loaded, the
-//! old ones stay in use, and the node tries again every few seconds.
+//! old ones stay in use, and the node tries again every few seconds. A well-formed set replaces
+//! them even if it has no usable key, because that is how an issuer withdraws a key that has leaked.
 //!
 //! Downloaded keys are not cached on disk, because a restarted node could then use a key that the
 //! issuer has revoked. So a node that starts while the issuer is down has no keys. It reports that
 //! it is not ready, which halts a rolling restart before the other nodes lose their keys too.
 
 use std::{
-    fmt, io,
+    fmt,
     path::PathBuf,
     sync::{
         Arc,
@@ -20,6 +21,7 @@ use std::{
 
 use axum::body::Bytes;
 use oncekey_api::{Code, Problem};
+use oncekey_http::file;
 use oncekey_raft::environment::{Blocking, throttle::Throttle};
 use parking_lot::RwLock;
 use serde_json::{Map, Value};
@@ -54,9 +56,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("cannot load the token keys: {0}")]
 pub struct KeysError(String);
 
-/// The last attempt to load the keys has failed.
+/// The last attempt to load the keys has failed, or has found none.
 pub(crate) struct KeysFailure {
-    /// Whether an earlier attempt has succeeded.
+    /// Whether keys from an earlier attempt are in use.
     pub(crate) has_keys: bool,
     error: String,
 }
@@ -124,11 +126,13 @@ impl KeyRing {
 
         let inner = Inner::new(source, settings.algorithm);
         let loaded = inner.load(&mut *inner.last.lock().await).await;
-        match (loaded, &inner.source) {
-            (Ok(()), _) => {}
+        let is_file = matches!(inner.source, Source::File(..));
+        *inner.error.write() = loaded.err();
+        match inner.failure() {
+            Some(failure) if is_file => return Err(KeysError(failure.error)),
             // The issuer may be starting at the same time.
-            (Err(error), Source::Url { .. }) => inner.note(Err(error)),
-            (Err(error), Source::File(..)) => return Err(KeysError(error)),
+            Some(failure) => tracing::warn!("{failure}"),
+            None => {}
         }
 
         // Wake up often enough to retry a failed load soon. While loads succeed, `reload` does
@@ -138,17 +142,20 @@ impl KeyRing {
             let tick = every.min(RETRY_EVERY);
             loop {
                 sleep(tick).await;
-                let has_failed = reloaded.error.read().is_some();
+                let has_failed = reloaded.failure().is_some();
                 reloaded.reload(if has_failed { Duration::ZERO } else { every - tick }).await;
             }
         });
         Ok(Self { inner, reloading })
     }
 
-    /// The keys that are in use, or why there are none.
-    pub(super) fn current(&self) -> Result<Arc<KeySet>, KeysError> {
-        let keys = self.inner.keys.read().clone();
-        keys.ok_or_else(|| KeysError(self.inner.error.read().clone().unwrap_or_default()))
+    /// The keys that are in use, unless none were ever loaded.
+    pub(super) fn current(&self) -> Option<Arc<KeySet>> {
+        self.inner.keys.read().clone()
+    }
+
+    pub(super) fn check(&self) -> Result<(), KeysError> {
+        self.failure().map_or(Ok(()), |failure| Err(KeysError(failure.error)))
     }
 
     pub(super) fn failure(&self) -> Option<KeysFailure> {
@@ -166,7 +173,7 @@ impl KeyRing {
         token: &Jwt<'_>,
     ) -> Result<(Map<String, Value>, u64), Problem> {
         let attempt = || {
-            let keys = self.current().map_err(|_| Unverified::UnknownKey)?;
+            let keys = self.current().ok_or(Unverified::UnknownKey)?;
             token.verify(&keys)
         };
 
@@ -250,8 +257,10 @@ impl Inner {
     }
 
     fn failure(&self) -> Option<KeysFailure> {
-        let error = self.error.read().clone()?;
-        Some(KeysFailure { has_keys: self.keys.read().is_some(), error })
+        let keys = self.keys.read().clone();
+        let why_empty = keys.as_ref().and_then(|keys| keys.why_empty.clone());
+        let has_keys = keys.is_some() && why_empty.is_none();
+        Some(KeysFailure { has_keys, error: self.error.read().clone().or(why_empty)? })
     }
 
     /// Reads the key set from its source, and puts it into use if it has changed.
@@ -277,10 +286,10 @@ impl Source {
     async fn read(&self) -> Result<Bytes, String> {
         match self {
             Self::File(path, blocking) => {
-                let file = path.clone();
-                let read = blocking.run(move || std::fs::read(file)).await;
-                let read = read.map_err(io::Error::other).flatten();
-                read.map(Bytes::from).map_err(|error| format!("{}: {error}", path.display()))
+                let path = path.clone();
+                let read = blocking.run(move || file::read_text(&path)).await;
+                let text = read.map_err(|error| error.to_string())?;
+                Ok(text.map_err(|error| error.to_string())?.to_string().into())
             }
             Self::Url { client: None, .. } => {
                 Err("this machine has no CA certificates; set auth.jwks_ca".to_owned())

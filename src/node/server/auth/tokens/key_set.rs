@@ -23,10 +23,12 @@ const CANDIDATES_MAX: usize = 3;
 /// The maximum number of skipped keys that an error message describes.
 const REASONS_MAX: usize = 4;
 
-/// The keys that tokens are verified with; at least one.
+/// The keys that tokens are verified with.
 pub(crate) struct KeySet {
     keys: Vec<Key>,
     pub(super) fingerprint: String,
+    /// Why no key is usable, if none is.
+    pub(super) why_empty: Option<String>,
 }
 
 pub(crate) struct Key {
@@ -43,7 +45,7 @@ enum PublicKey {
 
 impl KeySet {
     /// Parses the keys that can verify tokens. If `only` is set, keys for other algorithms are
-    /// skipped. Fails, with the reasons, if no key is usable.
+    /// skipped. Fails only if `bytes` are not a key set, which may be empty.
     pub(crate) fn parse(bytes: &[u8], only: Option<Algorithm>) -> Result<Self, String> {
         if bytes.len() > limits::KEY_SET_MAX_BYTES {
             return Err(format!("the key set is longer than {} bytes", limits::KEY_SET_MAX_BYTES));
@@ -52,13 +54,14 @@ impl KeySet {
         let set: Value = serde_json::from_slice(bytes).unwrap_or_default();
         let listed = set["keys"].as_array().ok_or("the document is not a JWK set (RFC 7517)")?;
         let keys: Vec<_> = listed.iter().filter_map(|key| Key::parse(key, only).ok()).collect();
-        if !keys.is_empty() {
-            return Ok(Self { keys, fingerprint: key_set_fingerprint(bytes) });
-        }
 
-        let reasons = listed.iter().filter_map(|key| Key::parse(key, only).err()).take(REASONS_MAX);
-        let reasons = (1..).zip(reasons).map(|(number, why)| format!("; key {number} {why}"));
-        Err(format!("the key set has no key for tokens{}", reasons.collect::<String>()))
+        let why_empty = keys.is_empty().then(|| {
+            let reasons = listed.iter().filter_map(|key| Key::parse(key, only).err());
+            let reasons = (1..=REASONS_MAX).zip(reasons);
+            let reasons = reasons.map(|(number, why)| format!("; key {number} {why}"));
+            format!("the key set has no key for tokens{}", reasons.collect::<String>())
+        });
+        Ok(Self { keys, fingerprint: key_set_fingerprint(bytes), why_empty })
     }
 
     /// The keys that may have signed a token with this `alg` and `kid`. The token or a key may have

@@ -89,7 +89,8 @@ impl TokenVerifier {
     }
 
     pub(crate) fn keys_fingerprint(&self) -> Option<String> {
-        Some(self.keys.current().ok()?.fingerprint.clone())
+        let is_file = matches!(self.settings.keys, auth::KeySource::File(_));
+        is_file.then_some(self.keys.current()?.fingerprint.clone())
     }
 
     pub(crate) fn keys_failure(&self) -> Option<KeysFailure> {
@@ -141,7 +142,9 @@ pub(crate) fn bearer_token(head: &Parts) -> Result<&str, Problem> {
 /// Loads the keys for tokens once, as a node with these `settings` would, and returns the algorithm
 /// of each.
 pub(crate) async fn check_keys(settings: &auth::Tokens) -> Result<Vec<&'static str>, KeysError> {
-    Ok(KeyRing::start(settings, Blocking::Threads).await?.current()?.algorithms().collect())
+    let ring = KeyRing::start(settings, Blocking::Threads).await?;
+    ring.check()?;
+    Ok(ring.current().map(|keys| keys.algorithms().collect()).unwrap_or_default())
 }
 
 #[cfg(test)]

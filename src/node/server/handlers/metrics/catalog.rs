@@ -250,7 +250,7 @@ const REQUESTS: &[Metric] = &[
         "Unix time when the `node` or `public` certificate expires.",
         |scrape, out| {
             for certificate in &scrape.app.certificates.all {
-                out.labelled(&[&certificate.label], certificate.expires().0);
+                out.labelled(&[&certificate.label], certificate.validity().expires.0);
             }
         },
     ),

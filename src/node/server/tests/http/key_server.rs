@@ -216,7 +216,7 @@ async fn keys_stay_in_force_whatever_becomes_of_their_server() {
         ("down", None),
         ("an error", Some((ours(), "500 Internal Server Error", keys()))),
         ("elsewhere", Some((ours(), "302 Found", keys()))),
-        ("no keys", Some((ours(), "200 OK", key_set(&[])))),
+        ("no key set", Some((ours(), "200 OK", "{}".to_owned()))),
         ("no JSON", Some((ours(), "200 OK", "<html>".to_owned()))),
         ("too long", Some((ours(), "200 OK", " ".repeat(1 << 20) + &keys()))),
         ("an unknown CA", Some((unknown_ca.server("127.0.0.1"), "200 OK", keys()))),
@@ -234,6 +234,8 @@ async fn keys_stay_in_force_whatever_becomes_of_their_server() {
     server.show(&[&new]);
     until(async || code(&node, &old).await == REFUSED).await;
     assert_eq!(code(&node, &new).await, ACCEPTED);
+    server.show(&[]);
+    until(async || code(&node, &new).await == REFUSED).await;
 }
 
 #[tokio::test]
@@ -245,7 +247,7 @@ async fn a_node_does_not_start_without_the_configured_ca_certificates() {
     config.auth = server.auth();
     let error = Server::start(config).await.err().map(|error| error.to_string());
     let error = error.unwrap_or_default();
-    assert!(error.contains("ca.pem has no certificate in PEM"), "{error}");
+    assert!(error.contains("ca.pem is empty or not PEM"), "{error}");
 }
 
 #[tokio::test]

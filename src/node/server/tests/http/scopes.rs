@@ -27,7 +27,7 @@ async fn allowed_with(token: &str) -> Vec<String> {
         let Auth::Tokens(mut tokens) = issuer.auth() else { unreachable!() };
         tokens.devices = DeviceAuth::UserToken;
         config.auth = Auth::Tokens(tokens);
-        // Operators need certificates only beyond loopback.
+        // On loopback, a node without a certificate asks for none.
         config.admin = SocketAddr::from(([0, 0, 0, 0], 0));
     });
     let node = node.await;

@@ -43,6 +43,7 @@ impl Secure {
         };
         let certificate = renew(&files);
         let node = Fixture::start_with(|config| {
+            config.node.me.public = "127.0.0.1:8080".to_owned();
             config.tls.public = Some(files.clone());
             config.tls.public_min_version = min_version;
             config.http.io_timeout = Duration::from_millis(500);

@@ -14,7 +14,8 @@ use crate::{
 };
 
 fn set(keys: &[Value], only: Option<Algorithm>) -> Result<KeySet, String> {
-    KeySet::parse(json!({ "keys": keys }).to_string().as_bytes(), only)
+    let keys = KeySet::parse(json!({ "keys": keys }).to_string().as_bytes(), only).unwrap();
+    keys.why_empty.clone().map_or(Ok(keys), Err)
 }
 
 /// Whether `keys` verify a token of `key` with this `kid` in its header.

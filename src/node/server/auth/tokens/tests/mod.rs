@@ -243,3 +243,19 @@ async fn tokens_follow_the_keys_in_the_file() {
     assert_eq!(world.code(&old).await, Some(Code::TokenKeysUnavailable), "its key may be back");
     assert_eq!(world.code(&token).await, None, "invalid keys leave the old ones in use");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_set_without_a_usable_key_withdraws_the_old_ones() {
+    for keys in [vec![], vec![json!({"kty": "EC", "crv": "P-521"})]] {
+        let world = World::new().await;
+        let token = world.key.token(|_, _| {});
+        assert_eq!(world.code(&token).await, None);
+
+        write_keys(world.folder.path(), &keys);
+        tokio::time::advance(Duration::from_secs(11)).await;
+        // A token with an unknown key waits for the reload.
+        world.code(&Key::ed(2).token(|_, _| {})).await;
+        assert_eq!(world.code(&token).await, Some(Code::TokenInvalid));
+        assert!(!world.tokens.keys_failure().unwrap().has_keys);
+    }
+}

@@ -2,6 +2,8 @@
 
 #![expect(clippy::expect_used, reason = "a test may fail where it finds out")]
 
+mod files;
+
 use std::{
     fs,
     io::Write as _,
@@ -182,9 +184,9 @@ fn one_check_finds_the_faults_of_keys_and_of_what_they_refer_to() {
     for fault in [
         "node.colour is not a setting",
         "http.concurrency_max is 1",
-        "is not valid for the advertised address b.example:443",
-        "no-ca.pem cannot be read",
-        "no-crl.pem cannot be read",
+        "is not valid for the advertised host b.example",
+        "no-ca.pem: No such file",
+        "no-crl.pem: No such file",
         "is that of node 2, this is node 1",
         "no-jwks.json",
         "nowhere.invalid:1 cannot be resolved",

@@ -1,30 +1,30 @@
 //! `oncekey certs`: creates a private CA, and issues and revokes certificates. The revocation list
 //! is the only file that these commands ever overwrite.
 
+mod ca;
+
 use std::{
     fmt,
-    fs::{self, DirBuilder},
+    fs::DirBuilder,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
-use oncekey_cli::{input::read, output};
+use oncekey_cli::output;
 use oncekey_server::tls::{node_name, operator_name};
-use oncekey_types::NodeId;
+use oncekey_types::{Escaped, NodeId};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose,
 };
 use time::{Duration, OffsetDateTime};
-use x509_parser::pem::{Pem, parse_x509_pem};
 
-/// Certificates and revocation lists are backdated by this much, so that a machine whose clock is
-/// behind accepts them at once.
-const SKEW: Duration = Duration::hours(1);
-const CRL_FILE: &str = "crl.pem";
+use self::ca::{CRL_FILE, Ca, Issued, SKEW, generate_key};
+
+/// Every node's certificate has these names, because the admin listener is on loopback by default.
+const LOCAL_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Create a private certificate authority (CA) and TLS certificates.
 ///
@@ -75,7 +75,8 @@ enum Command {
         #[arg(long, value_name = "NAME", default_value = "oncekey")]
         cluster: String,
         /// A host name or IP address at which operators or clients reach the node, so that the
-        /// certificate is valid for their connections, too. May be repeated.
+        /// certificate is valid for their connections, too. May be repeated. It is always valid for
+        /// localhost and 127.0.0.1.
         #[arg(long = "name", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
@@ -94,7 +95,7 @@ enum Command {
     },
     /// Add the certificate of an operator or a node to the revocation list crl.pem.
     Revoke {
-        /// The certificate to revoke.
+        /// The certificate to revoke. If the file has several, all are revoked, except CAs.
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
         certificate: PathBuf,
     },
@@ -146,7 +147,7 @@ fn ca(dir: &Path, days: u16) -> Result<()> {
     let certificate = params.self_signed(&key)?;
     let files = Files::new(dir, "ca");
     files.write(&certificate.pem(), &key)?;
-    Ca::open(dir)?.write_crl(&dir.join(CRL_FILE), Vec::new())?;
+    Ca::open(dir)?.create_list()?;
 
     output::line(format_args!(
         "Created a CA, valid until {}, in {files}.",
@@ -157,7 +158,9 @@ fn ca(dir: &Path, days: u16) -> Result<()> {
 
 fn node(dir: &Path, id: u64, cluster: &str, hosts: &[String], days: u16) -> Result<()> {
     let name = node_name(NodeId(id), cluster);
-    let mut params = params(&[std::slice::from_ref(&name), hosts].concat(), days)?;
+    let local = LOCAL_HOSTS.map(str::to_owned).into_iter().filter(|host| !hosts.contains(host));
+    let names = Vec::from_iter([name.clone()].into_iter().chain(hosts.to_vec()).chain(local));
+    let mut params = params(&names, days)?;
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 
@@ -214,103 +217,15 @@ fn server(dir: &Path, names: &[String], file: &str, days: u16) -> Result<()> {
     Ok(())
 }
 
-/// Adds the certificate in `file` to the revocation list in `dir`, and signs the list again.
 fn revoke(dir: &Path, file: &Path) -> Result<()> {
-    let ca = Ca::open(dir)?;
-    let pem = read_pem(file)?;
-    let certificate = pem.parse_x509().with_context(|| format!("{file:?} is not a certificate"))?;
-    ensure!(!certificate.is_ca(), "a CA cannot be revoked; rotate it (docs/operate/tls.md)");
-    ensure!(certificate.issuer().as_raw() == ca.subject, "{file:?} is not from the CA in {dir:?}");
-
-    // If the list is missing, we fail instead of starting a new one, which would make all
-    // certificates that were revoked earlier valid again.
-    let path = dir.join(CRL_FILE);
-    let pem = read_pem(&path)?;
-    let (_, list) = x509_parser::parse_x509_crl(&pem.contents)?;
-    ensure!(list.issuer().as_raw() == ca.subject, "{path:?} is not from the CA in {dir:?}");
-
-    let entry = |serial: &[u8], revocation_time| RevokedCertParams {
-        serial_number: serial.to_vec().into(),
-        revocation_time,
-        reason_code: None,
-        invalidity_date: None,
-    };
-    let mut revoked: Vec<_> = list
-        .iter_revoked_certificates()
-        .filter(|earlier| earlier.raw_serial() != certificate.raw_serial())
-        .map(|earlier| entry(earlier.raw_serial(), earlier.revocation_date.to_datetime()))
-        .collect();
-    revoked.push(entry(certificate.raw_serial(), OffsetDateTime::now_utc()));
-
-    ca.write_crl(&path, revoked)?;
+    let subjects = Ca::open(dir)?.revoke(file)?.join(" and ");
     output::line(format_args!(
-        "Added {} to {path:?}. A node refuses the certificate once its tls.crl is a copy of this \
-         file, so copy it to every node now.",
-        certificate.subject()
+        "Added {} to {:?}. A node refuses the certificate once its tls.crl is a copy of this file, \
+         so copy it to every node now.",
+        Escaped(&subjects),
+        dir.join(CRL_FILE)
     ));
     Ok(())
-}
-
-struct Ca {
-    issuer: Issuer<'static, KeyPair>,
-    subject: Vec<u8>,
-    expires: OffsetDateTime,
-}
-
-struct Issued {
-    pem: String,
-    key: KeyPair,
-    until: time::Date,
-}
-
-impl Ca {
-    fn open(dir: &Path) -> Result<Self> {
-        let files = Files::new(dir, "ca");
-        let pem = read_pem(&files.certificate).context("create a CA with `oncekey certs ca`")?;
-        let certificate = pem.parse_x509()?;
-        let expires = certificate.validity().not_after.to_datetime();
-        ensure!(expires > OffsetDateTime::now_utc(), "the CA in {} has expired", dir.display());
-
-        let key = KeyPair::from_pem(&read(&files.key)?)
-            .with_context(|| format!("{} does not contain a private key", files.key.display()))?;
-        let issuer = Issuer::from_ca_cert_der(&pem.contents.as_slice().into(), key)?;
-        Ok(Self { issuer, subject: certificate.subject().as_raw().to_vec(), expires })
-    }
-
-    /// Generates a key, and signs a certificate for it. The certificate expires no later than the
-    /// CA.
-    fn issue(&self, mut params: CertificateParams, name: &str) -> Result<Issued> {
-        params.not_after = params.not_after.min(self.expires);
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.use_authority_key_identifier_extension = true;
-        params.distinguished_name.push(DnType::CommonName, name);
-
-        let key = generate_key()?;
-        let pem = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Issued { pem, key, until: params.not_after.date() })
-    }
-
-    fn write_crl(&self, path: &Path, revoked_certs: Vec<RevokedCertParams>) -> Result<()> {
-        let list = CertificateRevocationListParams {
-            this_update: OffsetDateTime::now_utc() - SKEW,
-            next_update: self.expires,
-            crl_number: u64::try_from(revoked_certs.len() + 1)?.into(),
-            issuing_distribution_point: None,
-            revoked_certs,
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-
-        let draft = path.with_extension("new");
-        output::file(&draft, 0o644, list.signed_by(&self.issuer)?.pem()?.as_bytes())?;
-        fs::rename(draft, path).with_context(|| format!("cannot replace {}", path.display()))
-    }
-}
-
-/// Reads the first object of a PEM file.
-fn read_pem(path: &Path) -> Result<Pem> {
-    let (_, pem) = parse_x509_pem(read(path)?.as_bytes())
-        .with_context(|| format!("{} is not a PEM file", path.display()))?;
-    Ok(pem)
 }
 
 fn params(names: &[String], days: u16) -> Result<CertificateParams> {
@@ -368,10 +283,4 @@ fn file_name(text: &str) -> Result<String, String> {
         ));
     }
     Ok(text.to_owned())
-}
-
-/// Generates a P-256 key. The default of rcgen differs between its versions, and with P-384 each
-/// TLS handshake would take several times as much CPU time.
-fn generate_key() -> Result<KeyPair> {
-    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
