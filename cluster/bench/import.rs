@@ -41,6 +41,9 @@ pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) 
     let admins = Vec::from_iter(cluster.nodes().into_iter().map(|node| cluster.admin(node)));
     let mut import = Command::new(binary::find()?);
     import.args(["import", "--admin", &admins.join(",")]).arg(file.path());
+    if let Some(certs) = cluster.certs() {
+        import.arg("--ca").arg(certs.ca()).arg("--certificate").arg(certs.operator());
+    }
     import.stdin(Stdio::null()).kill_on_drop(true);
 
     let fetch_without = oncekey.measure(plan).await?.fetch;

@@ -86,12 +86,18 @@ services:
       - ./secrets/node-3-key.pem:/etc/oncekey/node-key.pem:ro
 
   # Forms the cluster; later it changes nothing. With three replicas of each shard, further nodes
-  # share the users.
+  # share the users. `run --rm init cluster status` runs any other command of an operator.
   init:
     <<: *container
     command: [cluster, init, --replicas=3]
-    # Operators need no certificate at the loopback address of a node.
+    # The admin listener of a node is on its loopback address.
     network_mode: "service:node-1"
+    environment:
+      ONCEKEY_CA: /secrets/ca.pem
+      ONCEKEY_CERTIFICATE: /secrets/operator.pem
+    volumes:
+      - ./secrets/ca.pem:/secrets/ca.pem:ro
+      - ./secrets/operator.pem:/secrets/operator.pem:ro
     depends_on: [node-1, node-2, node-3]
     # Fails until all nodes are up.
     restart: on-failure

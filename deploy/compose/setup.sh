@@ -13,8 +13,9 @@ oncekey() {
 }
 oncekey certs ca --dir /secrets
 for id in 1 2 3; do
-  oncekey certs node --dir /secrets --cluster compose --id "$id" --name "node-$id" --name localhost --name 127.0.0.1
+  oncekey certs node --dir /secrets --cluster compose --id "$id" --name "node-$id"
 done
+oncekey certs operator --dir /secrets --cluster compose
 oncekey token key --dir /secrets/issuer
 umask 077
 # The key comes on standard output, and its hash on standard error. Compose reads .env by itself.

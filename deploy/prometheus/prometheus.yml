@@ -10,7 +10,7 @@ rule_files:
 
 scrape_configs:
   - job_name: oncekey
-    # If listen.admin is a loopback address, use http and no tls_config.
+    # If the nodes have no certificates, use http and no tls_config.
     scheme: https
     tls_config:
       ca_file: ca.pem

@@ -65,14 +65,6 @@ impl TokenArguments {
     }
 }
 
-fn admin_url(url: &str) -> Result<String, &'static str> {
-    if url.starts_with("http://") || url.starts_with("https://") {
-        Ok(url.to_owned())
-    } else {
-        Err("the URL must begin with http:// or https://")
-    }
-}
-
 /// How an operator reaches the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorAccess {
@@ -84,7 +76,7 @@ pub(crate) struct OperatorAccess {
         global = true,
         value_name = "URL,…",
         value_delimiter = ',',
-        value_parser = admin_url,
+        hide_env_values = true,
         env = "ONCEKEY_ADMIN"
     )]
     admin: Vec<String>,
@@ -98,12 +90,20 @@ pub(crate) struct OperatorAccess {
 }
 
 impl OperatorAccess {
-    pub(crate) fn urls(&self) -> Vec<String> {
-        if !self.admin.is_empty() {
-            return self.admin.clone();
+    pub(crate) fn urls(&self) -> Result<Vec<String>, Usage> {
+        if self.admin.is_empty() {
+            let scheme = if self.certificate.is_empty() { "http" } else { "https" };
+            return Ok(vec![format!("{scheme}://127.0.0.1:9080")]);
         }
-        let scheme = if self.certificate.is_empty() { "http" } else { "https" };
-        vec![format!("{scheme}://127.0.0.1:9080")]
+
+        // Clap does not check this, because it would print a password in the URL.
+        let has_scheme = |url: &str| url.starts_with("http://") || url.starts_with("https://");
+        if !self.admin.iter().all(|url| has_scheme(url) && !url.contains('@')) {
+            let rule =
+                "each URL of --admin must begin with http:// or https://, and have no user name";
+            return Err(Usage(rule.to_owned()));
+        }
+        Ok(self.admin.clone())
     }
 
     /// Returns a connector that trusts `--ca` and presents the operator's certificate, if one is
@@ -142,7 +142,7 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn open(&self) -> Result<Admin> {
         let timeout = Duration::from_secs(self.timeout_s);
-        Ok(Admin::new(&self.access.urls(), self.access.connector()?, timeout)?)
+        Ok(Admin::new(&self.access.urls()?, self.access.connector()?, timeout)?)
     }
 }
 

@@ -36,7 +36,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const AFTER_HELP: &str = "\
 Exit codes:
   0  success
-  1  failure; the last line on standard error says why
+  1  failure; the last line on standard error says why. Restart a node: a certificate, a key or free space may be late
   2  invalid command line or configuration, or a data folder of another node, cluster or version; nothing was started
   3  the node has a disk or data fault, or was removed from its cluster; do not restart it as it is
   4  `device` needs you to accept or reject someone's changed keys

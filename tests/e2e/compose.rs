@@ -23,6 +23,14 @@ async fn every_service_lacks_privileges_and_has_a_command_that_the_program_knows
         let port = service["ports"][0].as_str().unwrap_or_default();
         ensure!(port.starts_with("127.0.0.1:") == name.starts_with("node-"), "{name}");
     }
+
+    // The nodes have certificates, so the service that forms the cluster needs one, too.
+    let init = &services["init"];
+    for variable in ["ONCEKEY_CA", "ONCEKEY_CERTIFICATE"] {
+        let path = init["environment"][variable].as_str().context(variable)?;
+        ensure!(init["volumes"].to_string().contains(&format!(":{path}:ro")), "{path}");
+    }
+
     let services = services.values().filter(|service| service["entrypoint"].is_null());
     let commands: Vec<_> = services.filter_map(|service| service["command"].as_array()).collect();
     ensure!(!commands.is_empty(), "no service has a command");

@@ -15,7 +15,7 @@ pub(super) async fn run(
     timeout: Duration,
     json: bool,
 ) -> Result<()> {
-    let admin = Admin::new(&access.urls(), access.connector()?, timeout)?;
+    let admin = Admin::new(&access.urls()?, access.connector()?, timeout)?;
     let unconfirmed = Vec::from_iter(fence::set(&admin, fence).await?);
     if json {
         output::line(serde_json::to_string(&Fenced { unconfirmed })?);

@@ -282,7 +282,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
 
     let http = Http::default().with_connector(access.connector()?);
     let mut operator = Operator { http, admin: String::new(), json, timeout };
-    let before = operator.connect(&access.urls(), &command).await?;
+    let before = operator.connect(&access.urls()?, &command).await?;
 
     match command {
         Command::Status if watch => operator.watch_status(before).await,

@@ -71,8 +71,9 @@ async fn kubernetes_accepts_the_chart_and_spreads_the_nodes_over_zones() -> Resu
 
 /// While a node is down, an `upgrade` stops no other, but can still reach the one that is down.
 async fn upgrades_spare_the_quorum(plane: &ControlPlane, upgrade: &str) -> Result<()> {
-    // No kubelet runs, so pods are ready only when we say so.
-    let set_ready = async |pod: &str| {
+    // No kubelet runs, so pods end and become ready only when we say so.
+    let replace = async |pod: &str| {
+        plane.kubectl(&format!("delete pod/{pod} --force")).await?;
         let ready = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
         plane.until(&format!("patch pod/{pod} --subresource=status --patch={ready}")).await
     };
@@ -80,7 +81,8 @@ async fn upgrades_spare_the_quorum(plane: &ControlPlane, upgrade: &str) -> Resul
         Ok(plane.get("statefulset/node").await?["spec"]["updateStrategy"]["type"].take())
     };
 
-    set_ready("node-102").await?;
+    plane.until("wait pod/node-102 --for=jsonpath={.metadata.deletionTimestamp}").await?;
+    replace("node-102").await?;
     plane.shell(&format!("{upgrade} --set config.log.format=text,files.crl=newer")).await?;
     refuses(plane, upgrade, "node-101 is not ready").await?;
 
@@ -88,7 +90,7 @@ async fn upgrades_spare_the_quorum(plane: &ControlPlane, upgrade: &str) -> Resul
     plane.shell(upgrade).await?;
     ensure!(strategy().await? == "OnDelete");
 
-    set_ready("node-101").await?;
+    replace("node-101").await?;
     plane.shell(upgrade).await?;
     ensure!(strategy().await? == "RollingUpdate");
     Ok(())

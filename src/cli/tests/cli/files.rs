@@ -74,7 +74,8 @@ fn files_from_windows_and_from_vaults_read_like_clean_ones() {
 
     let verify = "backup verify . --operator-key operator.pub";
     let commands = [(CHECK, 0), ("config tlog node.toml", 0), (verify, 1)];
-    let outputs = || commands.map(|(line, code)| folder.run(line, code));
+    // A second after its creation, a certificate has a whole day less left.
+    let outputs = || commands.map(|(line, code)| folder.run(line, code).replace("365 d", "364 d"));
     let clean = outputs();
 
     let forms: [fn(&str) -> Vec<u8>; 3] = [
@@ -118,6 +119,7 @@ fn no_error_quotes_a_secret_that_is_in_the_wrong_place() {
         format!("backup verify . --key {jwk}"),
         format!("backup verify . --operator-key {jwk}"),
         format!("backup verify s3://a:{secret}@b --key operator.jwk"),
+        format!("cluster status --admin https://a:{secret}@b/c"),
         format!("user show bob --token-file={secret}"),
     ] {
         let (code, text) = folder.attempt(env!("CARGO_BIN_EXE_oncekey"), line.split(' '));

@@ -388,4 +388,14 @@ mod tests {
             assert_eq!(alarm.map(|alarm| alarm.severity), expected, "{lifetime_days} {left_s}");
         }
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_report_of_a_device_is_shown_for_an_hour() {
+        let mut reports = Increase::default();
+        assert!(!reports.is_recent(0));
+        assert!(reports.is_recent(1));
+        advance(DEVICE_REPORT_SHOWN_FOR).await;
+        assert!(!reports.is_recent(1));
+        assert!(reports.is_recent(2));
+    }
 }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Whether callers must authenticate. Clients must, unless the node is open to all. Operators must,
-/// unless the admin listener is on a loopback address.
+/// unless the node has no certificate, which is allowed on loopback only.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequiredAuth {
     pub(crate) clients: bool,
