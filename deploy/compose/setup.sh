@@ -13,7 +13,7 @@ oncekey() {
 }
 oncekey certs ca --dir /secrets
 for id in 1 2 3; do
-  oncekey certs node --dir /secrets --cluster compose --id "$id" --name "node-$id"
+  oncekey certs node --dir /secrets --cluster compose --id "$id" --name "node-$id" --name localhost --name 127.0.0.1
 done
 oncekey certs operator --dir /secrets --cluster compose
 oncekey token key --dir /secrets/issuer

@@ -4,6 +4,7 @@
 //! [`backup`], [`fence`], [`import`] and [`users`] build on it. [`certificate`], [`key_file`],
 //! [`backend_key`] and [`issuer`] read and create credentials.
 
+pub mod authorities;
 pub mod backend_key;
 pub mod backup;
 pub mod certificate;

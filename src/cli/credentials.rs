@@ -6,22 +6,18 @@
 
 use std::{
     convert::Infallible,
-    ffi::OsStr,
     path::{Path, PathBuf},
     str::FromStr,
     time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
-use clap::{Arg, Args, Command, ValueHint, builder::TypedValueParser, error::ErrorKind};
+use clap::{Args, ValueHint};
 use hyper::header::HeaderValue;
-use oncekey_admin::{certificate::OperatorCertificate, key_file, nodes::Admin};
-use oncekey_cli::{
-    input::{CaArgument, tls},
-    output,
-};
+use oncekey_admin::{authorities, certificate::OperatorCertificate, key_file, nodes::Admin};
+use oncekey_cli::{input::CaArgument, output};
 use oncekey_client::{http::Token, internal::Connector};
-use oncekey_http::file;
+use oncekey_http::{Tls, file};
 use oncekey_server::tls::Validity;
 use oncekey_types::{ByteString, UnixSeconds, debug_only};
 use oncekey_x3dh::keys::{OperatorKeyPair, OperatorPublic};
@@ -44,7 +40,7 @@ pub(crate) struct TokenArguments {
     )]
     token: Option<SecretText>,
     /// File that contains the bearer token. Overrides --token.
-    #[arg(long, global = true, value_name = "FILE", env = "ONCEKEY_TOKEN_FILE",
+    #[arg(long, global = true, value_name = "FILE", env = "ONCEKEY_TOKEN_FILE", hide_env_values = true,
           value_hint = ValueHint::FilePath)]
     pub(crate) token_file: Option<PathBuf>,
 }
@@ -85,7 +81,7 @@ pub(crate) struct OperatorAccess {
     /// PEM file with the operator's certificate and its key, from `oncekey certs operator`. If they
     /// are in two files, separate these with a comma. A node without a certificate needs none.
     #[arg(long, global = true, value_name = "FILE", value_delimiter = ',',
-          env = "ONCEKEY_CERTIFICATE", value_hint = ValueHint::FilePath)]
+          env = "ONCEKEY_CERTIFICATE", hide_env_values = true, value_hint = ValueHint::FilePath)]
     certificate: Vec<PathBuf>,
 }
 
@@ -109,7 +105,8 @@ impl OperatorAccess {
     /// Returns a connector that trusts `--ca` and presents the operator's certificate, if one is
     /// given. Warns if that certificate expires soon.
     pub(crate) fn connector(&self) -> Result<Connector> {
-        let tls = tls(self.ca.file.as_deref())?;
+        let tls = self.ca.file.as_deref().map(authorities::trusting).transpose()?;
+        let tls = tls.unwrap_or_else(Tls::system);
         if self.certificate.is_empty() {
             return Ok(Connector::with_tls(tls));
         }
@@ -151,8 +148,13 @@ impl Nodes {
 pub(crate) struct OperatorKeyArgument {
     /// The operator's public key, as printed by `oncekey backup key`, or a file that contains it.
     /// A backup or a restored cluster is accepted only if this key has signed it.
-    #[arg(long, value_name = "KEY", env = "ONCEKEY_OPERATOR_KEY", allow_hyphen_values = true,
-          hide_env_values = true, value_parser = OperatorKeyParser)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "ONCEKEY_OPERATOR_KEY",
+        allow_hyphen_values = true,
+        hide_env_values = true
+    )]
     pub(crate) operator_key: Option<OperatorKey>,
 }
 
@@ -175,7 +177,7 @@ impl OperatorKeyArgument {
 pub(crate) struct OperatorKeyFile {
     /// File with the operator's private key, which signs backups and the epoch of a restored
     /// cluster.
-    #[arg(long, value_name = "FILE", env = "ONCEKEY_OPERATOR_KEY_FILE",
+    #[arg(long, value_name = "FILE", env = "ONCEKEY_OPERATOR_KEY_FILE", hide_env_values = true,
           value_hint = ValueHint::FilePath)]
     key: Option<PathBuf>,
 }
@@ -209,33 +211,13 @@ impl FromStr for OperatorKey {
 
     fn from_str(text: &str) -> Result<Self> {
         let path = Path::new(text);
-        let key = if path.is_file() { file::read_text(path)? } else { text.to_owned().into() };
+        let key = if path.exists() { file::read_text(path)? } else { text.to_owned().into() };
 
         // The error does not quote the file, which may be the private key.
         let bytes = ByteString::from_text(key.trim()).context(
             "expected the 43 characters that `oncekey backup key` has printed, or a file with them",
         )?;
         Ok(Self(OperatorPublic::from_bytes(&bytes.0)?))
-    }
-}
-
-/// Parses an [`OperatorKey`]. Clap's own parser would print a wrong value, which may be the private
-/// key.
-#[derive(Clone)]
-struct OperatorKeyParser;
-
-impl TypedValueParser for OperatorKeyParser {
-    type Value = OperatorKey;
-
-    fn parse_ref(
-        &self,
-        _: &Command,
-        _: Option<&Arg>,
-        value: &OsStr,
-    ) -> Result<OperatorKey, clap::Error> {
-        value.to_string_lossy().parse().map_err(|error| {
-            clap::Error::raw(ErrorKind::ValueValidation, format!("--operator-key: {error}\n"))
-        })
     }
 }
 

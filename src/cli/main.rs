@@ -22,9 +22,11 @@ mod witness;
 use std::{future::Future, io, process::ExitCode};
 
 use anyhow::Result;
+use clap::error::ContextKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use oncekey_cli::{logging, runtime, stderr};
+use oncekey_http::file;
 
 use crate::development::{demo, dev};
 
@@ -89,7 +91,7 @@ struct Completions {
 }
 
 fn main() -> ExitCode {
-    let Arguments { command } = Arguments::parse();
+    let Arguments { command } = Arguments::try_parse().unwrap_or_else(|error| redact(error).exit());
 
     runtime::disable_core_dumps();
     // A node of a local cluster stays readable in `/proc`, where benchmarks measure its resource
@@ -108,6 +110,22 @@ fn main() -> ExitCode {
             exit::code(&error)
         }
     }
+}
+
+/// Replaces an `error` that would print a secret which was given in the wrong place.
+fn redact(error: clap::Error) -> clap::Error {
+    let quoted =
+        [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
+    let quoted = quoted.map(|kind| error.get(kind).map(ToString::to_string).unwrap_or_default());
+    if !quoted.iter().any(|text| file::looks_secret(text)) {
+        return error;
+    }
+
+    let [option, ..] = &quoted;
+    let option =
+        if option.is_empty() || file::looks_secret(option) { "an argument" } else { option };
+    let message = format!("{option} is invalid, and is not shown because it may be a secret\n");
+    clap::Error::raw(error.kind(), message)
 }
 
 fn run(command: Command) -> Result<()> {

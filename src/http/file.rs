@@ -77,12 +77,17 @@ pub fn read_text(path: &Path) -> Result<Zeroizing<String>, FileError> {
 /// this hides a `path` that does not exist and looks like a key or a token.
 pub fn name(path: &Path) -> String {
     let text = path.to_string_lossy();
-    let has_long_word = text.split(['/', '.']).any(|word| word.len() > WORD_MAX_BYTES);
-    let is_content = has_long_word || text.contains(['{', '\n']) || text.contains("-----");
-    if is_content && !path.exists() {
+    if looks_secret(&text) && !path.exists() {
         return "a file whose path looks like a secret (give its path, not its content)".to_owned();
     }
     text.into_owned()
+}
+
+/// Whether `text`, which should be a path or another plain value, looks like a key or a token.
+pub fn looks_secret(text: &str) -> bool {
+    let has_long_word = text.split(['/', '.']).any(|word| word.len() > WORD_MAX_BYTES);
+    let is_base64 = text.len() > WORD_MAX_BYTES && text.ends_with('=');
+    has_long_word || is_base64 || text.contains(['{', '\n']) || text.contains("-----")
 }
 
 #[cfg(test)]
@@ -124,7 +129,8 @@ mod tests {
     #[test]
     fn a_secret_in_the_place_of_a_path_is_not_shown() {
         let error = |path: &str| read(Path::new(path)).unwrap_err().to_string();
-        for secret in [r#"{"d":"hush"}"#, "-----BEGIN A----- hush", &"hush".repeat(16)] {
+        let base64 = format!("{}=", "hush/".repeat(9));
+        for secret in [r#"{"d":"hush"}"#, "-----BEGIN A----- hush", &"hush".repeat(16), &base64] {
             assert!(!error(secret).contains("hush"));
         }
         assert!(error("/nowhere/node-1-key.pem").contains("/nowhere/node-1-key.pem"));

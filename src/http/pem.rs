@@ -24,6 +24,9 @@ pub enum PemError {
     /// The block with this number is cut off, commented out or not base64.
     #[error("has a damaged PEM block (number {0}); copy it again, with its BEGIN and END lines")]
     Damaged(usize),
+    /// Files in different encodings were joined.
+    #[error("is joined from files in different encodings; convert each to PEM in UTF-8 first")]
+    MixedEncodings,
     /// Spaces or escapes have replaced the line breaks.
     #[error("has lost its line breaks; copy it with `jq -r`, or with quotes in the shell")]
     NoLineBreaks,
@@ -73,6 +76,12 @@ impl Pem {
         }
         if !text.contains(BEGIN) {
             return Err(PemError::NotPem);
+        }
+
+        // Another file in DER or UTF-16 would pass for a comment. It has zero bytes, and after one
+        // in UTF-16, each two dashes of a file in UTF-8 read as U+2D2D.
+        if text.contains(['\0', '\u{2d2d}']) {
+            return Err(PemError::MixedEncodings);
         }
 
         let mut pem = Self::default();
@@ -225,6 +234,8 @@ mod tests {
             (after_good(&block("X509 CRL", "A?==")), PemError::Damaged(2)),
             (after_good(&good.replace("END X509", "END X")), PemError::Damaged(2)),
             (after_good(&block("TRUSTED CERTIFICATE", "AQ==")), PemError::Unsupported(2)),
+            (after_good("-\0-\0-\0"), PemError::MixedEncodings),
+            (after_good("\u{2d2d}\u{2d2d}\u{422d}"), PemError::MixedEncodings),
             (good.replace('\n', " "), PemError::NoLineBreaks),
             (good.replace('\n', "\\n"), PemError::NoLineBreaks),
             (block("ENCRYPTED PRIVATE KEY", "AQ=="), PemError::Encrypted),

@@ -132,6 +132,15 @@ impl Tls {
         Self { config: Arc::new(config.into()), ..self }
     }
 
+    /// Verifies servers with `verifier` instead. Only operators need this.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_verifier(self, verifier: Arc<dyn ServerCertVerifier>) -> Self {
+        let mut config = Arc::clone(self.load());
+        Arc::make_mut(&mut config).dangerous().set_certificate_verifier(verifier);
+        Self { config: Arc::new(config.into()), ..self }
+    }
+
     /// Starts TLS over `stream` with the node that `host` names.
     ///
     /// # Errors

@@ -131,8 +131,8 @@ impl<R: NodeRecorder> Cluster<R> {
         &self.http
     }
 
-    /// Operates the nodes with the operator's certificate of `certs` from now on, and trusts the CAs
-    /// in the file `ca`.
+    /// Operates the nodes with the operator's certificate of `certs` from now on, and trusts the
+    /// CAs in the file `ca`.
     ///
     /// # Errors
     ///

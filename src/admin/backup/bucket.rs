@@ -157,8 +157,8 @@ fn is_plain(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
-/// Adds `Content-MD5` to uploads, which a bucket with Object Lock requires. The library has only the
-/// headers `x-amz-checksum-…`, which not all providers take.
+/// Adds `Content-MD5` to uploads, which a bucket with Object Lock requires. The library has only
+/// the headers `x-amz-checksum-…`, which not all providers take.
 #[derive(Clone, Debug)]
 struct Signer {
     credentials: AwsCredentialProvider,

@@ -56,8 +56,8 @@ pub(crate) struct Chain {
     pub(crate) others: Vec<(Location, ManifestError)>,
 }
 
-/// Returns `location` if it holds a backup, and otherwise the newest complete backup in its folders.
-/// If there is no backup at all, it also returns `location`.
+/// Returns `location` if it holds a backup, and otherwise the newest complete backup in its
+/// folders. If there is no backup at all, it also returns `location`.
 ///
 /// # Errors
 ///

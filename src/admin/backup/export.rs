@@ -40,8 +40,9 @@ pub struct Exported {
     pub devices: u64,
 }
 
-/// Writes a line to `out` for each device, except those of the users who were erased since. A user's
-/// devices follow each other, the oldest first, because that one is in charge of the account.
+/// Writes a line to `out` for each device, except those of the users who were erased since. A
+/// user's devices follow each other, the oldest first, because that one is in charge of the
+/// account.
 ///
 /// # Errors
 ///

@@ -186,8 +186,8 @@ impl Location {
     }
 
     /// The folders in this location that are named like those of backups, ordered by name. We touch
-    /// no others: they may be unreadable, like `lost+found`, or hold copies that an operator has set
-    /// aside.
+    /// no others: they may be unreadable, like `lost+found`, or hold copies that an operator has
+    /// set aside.
     pub(crate) async fn folders(&self) -> Result<Vec<Self>, LocationError> {
         let mut names: Vec<String> = if let Some(dir) = &self.dir {
             // The store fails on any name that is not one of its paths.

@@ -34,8 +34,8 @@ pub struct Manifest {
     pub epoch: Epoch,
     /// When the backup was started, by the cluster's clock if that had a time.
     pub taken_ms: TimestampMs,
-    /// Its position among the backups of its location. Release 0.1 writes none, and takes `taken_ms`
-    /// from the machine of the job.
+    /// Its position among the backups of its location. Release 0.1 writes none, and takes
+    /// `taken_ms` from the machine of the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     /// The latest `taken_ms` of the backups without a number that the location had.

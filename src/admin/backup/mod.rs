@@ -12,8 +12,8 @@
 //!
 //! Each user's data is consistent; different files may be from different times.
 //!
-//! [`NextBackup`] adds a backup to the chain of a location, and [`newest`] finds its end. [`Changes`]
-//! compares a backup with what has happened since, for [`restore()`] and [`export()`].
+//! [`NextBackup`] adds a backup to the chain of a location, and [`newest`] finds its end.
+//! [`Changes`] compares a backup with what has happened since, for [`restore()`] and [`export()`].
 
 #[cfg(feature = "s3")]
 mod bucket;

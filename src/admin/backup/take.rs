@@ -82,8 +82,8 @@ pub struct NextBackup {
 }
 
 impl NextBackup {
-    /// Checks that the cluster of `admin` may add a backup to `root`, and writes nothing. The backup
-    /// has the cluster's time, or `now` if the cluster has none.
+    /// Checks that the cluster of `admin` may add a backup to `root`, and writes nothing. The
+    /// backup has the cluster's time, or `now` if the cluster has none.
     ///
     /// # Errors
     ///
@@ -116,7 +116,8 @@ impl NextBackup {
     /// # Errors
     ///
     /// After [`TakeError::Unrecorded`], the backup is complete and usable. After any other error,
-    /// such as unreachable nodes or a failed write, the function tries to delete what it has written.
+    /// such as unreachable nodes or a failed write, the function tries to delete what it has
+    /// written.
     pub async fn take(
         &self,
         admin: &Admin,

@@ -61,9 +61,9 @@ pub(crate) struct Backup {
     to: Option<String>,
     #[command(flatten)]
     key: OperatorKeyFile,
-    /// Delete the oldest backups in the location until N are left, before and after this backup. The
-    /// newest good one always stays. Also delete what remains of backups that were cut off more than
-    /// a day ago.
+    /// Delete the oldest backups in the location until N are left, before and after this backup.
+    /// The newest good one always stays. Also delete what remains of backups that were cut off more
+    /// than a day ago.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     /// Back up a cluster that has lost its quorum, by reading the newest replicas that the nodes in

@@ -91,7 +91,13 @@ impl Ca {
         let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         self.check_name(parse(certificate.der(), &self.dir)?.issuer().as_raw())?;
-        Ok(Issued { pem: certificate.pem(), key, until: params.not_after.date() })
+
+        // Those who trust only the root need an intermediate CA in the chain.
+        let own = parse(&self.certificate, &self.dir)?;
+        let intermediate = (own.subject() != own.issuer()).then(|| self.certificate.to_vec());
+        let pem =
+            encode("CERTIFICATE", [certificate.der().to_vec()].into_iter().chain(intermediate));
+        Ok(Issued { pem, key, until: params.not_after.date() })
     }
 
     /// Creates the revocation list of a new CA.
@@ -133,6 +139,11 @@ impl Ca {
     /// which would make all certificates that were revoked earlier valid again.
     fn read_lists(&self, own: &X509Certificate<'_>) -> Result<Lists> {
         let path = self.dir.join(CRL_FILE);
+        ensure!(
+            path.exists(),
+            "there is no {path:?}; put the CA's list there or, if it has never revoked anything, \
+             create one with `oncekey certs ca`"
+        );
         let all = read(&path)?.into_revocation_lists().map_err(|error| unfit(&path, error))?;
 
         let mut lists = Lists::default();
@@ -177,13 +188,10 @@ impl Ca {
         let list = list.signed_by(&self.issuer).context("the CA cannot sign a revocation list")?;
         self.check_name(CertificateRevocationList::from_der(list.der())?.1.issuer().as_raw())?;
 
-        let blocks = foreign.into_iter().chain([list.der().to_vec()]);
-        let blocks = Vec::from_iter(blocks.map(|der| pem::Pem::new("X509 CRL", der)));
-        let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-
+        let text = encode("X509 CRL", foreign.into_iter().chain([list.der().to_vec()]));
         let path = self.dir.join(CRL_FILE);
-        let draft = path.with_extension("new");
-        output::file(&draft, 0o644, pem::encode_many_config(&blocks, config).as_bytes())?;
+        let draft = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
+        output::file(&draft, 0o644, text.as_bytes())?;
         fs::rename(draft, &path).with_context(|| format!("cannot replace {}", path.display()))
     }
 
@@ -219,6 +227,11 @@ pub(super) fn generate_key() -> Result<KeyPair> {
 /// Whether a signature is right, or has an algorithm that x509-parser lacks, such as that of P-521.
 fn is_signed(verified: &Result<(), X509Error>) -> bool {
     *verified != Err(X509Error::SignatureVerificationError)
+}
+
+fn encode(label: &str, blocks: impl Iterator<Item = Vec<u8>>) -> String {
+    let blocks = Vec::from_iter(blocks.map(|der| pem::Pem::new(label, der)));
+    pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
 }
 
 fn read(path: &Path) -> Result<Pem> {

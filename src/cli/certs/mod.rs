@@ -23,9 +23,6 @@ use time::{Duration, OffsetDateTime};
 
 use self::ca::{CRL_FILE, Ca, Issued, SKEW, generate_key};
 
-/// Every node's certificate has these names, because the admin listener is on loopback by default.
-const LOCAL_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
-
 /// Create a private certificate authority (CA) and TLS certificates.
 ///
 /// Each node needs a certificate of its own, which it presents to other nodes, operators and
@@ -59,6 +56,8 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create a CA: ca.pem, ca-key.pem, and its empty revocation list crl.pem.
+    ///
+    /// If the directory has a CA from another tool, only the list is created.
     Ca {
         /// Number of days until the certificate expires.
         #[arg(long, value_name = "DAYS", default_value = "3650",
@@ -75,8 +74,7 @@ enum Command {
         #[arg(long, value_name = "NAME", default_value = "oncekey")]
         cluster: String,
         /// A host name or IP address at which operators or clients reach the node, so that the
-        /// certificate is valid for their connections, too. May be repeated. It is always valid for
-        /// localhost and 127.0.0.1.
+        /// certificate is valid for their connections, too. May be repeated.
         #[arg(long = "name", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
@@ -136,6 +134,13 @@ pub(crate) fn run(Arguments { dir, command }: &Arguments) -> Result<()> {
 }
 
 fn ca(dir: &Path, days: u16) -> Result<()> {
+    let list = dir.join(CRL_FILE);
+    if Files::new(dir, "ca").key.exists() && !list.exists() {
+        Ca::open(dir)?.create_list()?;
+        output::line(format_args!("Kept the CA, and created its empty revocation list {list:?}."));
+        return Ok(());
+    }
+
     let mut params = params(&[], days)?;
     // The random part tells the old and the new CA apart during a rotation.
     let name = format!("Oncekey CA {:016x}", rand::random::<u64>());
@@ -158,9 +163,7 @@ fn ca(dir: &Path, days: u16) -> Result<()> {
 
 fn node(dir: &Path, id: u64, cluster: &str, hosts: &[String], days: u16) -> Result<()> {
     let name = node_name(NodeId(id), cluster);
-    let local = LOCAL_HOSTS.map(str::to_owned).into_iter().filter(|host| !hosts.contains(host));
-    let names = Vec::from_iter([name.clone()].into_iter().chain(hosts.to_vec()).chain(local));
-    let mut params = params(&names, days)?;
+    let mut params = params(&[std::slice::from_ref(&name), hosts].concat(), days)?;
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 
@@ -221,7 +224,7 @@ fn revoke(dir: &Path, file: &Path) -> Result<()> {
     let subjects = Ca::open(dir)?.revoke(file)?.join(" and ");
     output::line(format_args!(
         "Added {} to {:?}. A node refuses the certificate once its tls.crl is a copy of this file, \
-         so copy it to every node now.",
+         so copy it to every node now. If the nodes trust several CAs, join it with their lists.",
         Escaped(&subjects),
         dir.join(CRL_FILE)
     ));

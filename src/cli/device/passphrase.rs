@@ -94,6 +94,8 @@ fn prompt(label: &str) -> Result<String> {
 }
 
 fn first_line(path: &Path) -> Result<String> {
-    let text = file::read_text(path).context("--passphrase-file")?;
+    // The error leaves out the path, which may be the passphrase itself.
+    let text = file::read_text(path).map_err(|error| error.reason);
+    let text = text.context("cannot read the file of --passphrase-file")?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }

@@ -20,8 +20,8 @@ pub(super) fn text(diagnosis: &Diagnosis, sender: Option<&UserId>) -> String {
     parts.join("\n\n")
 }
 
-/// The user's name with escaped control characters, because users choose their names and the output goes
-/// to a terminal.
+/// The user's name with escaped control characters, because users choose their names and the output
+/// goes to a terminal.
 pub(super) fn name(user: &UserId) -> String {
     Escaped(user.as_str()).to_string()
 }

@@ -13,7 +13,7 @@ use crate::{
     tls::{CertificateFiles, LoadError, NodeFiles, inspect, is_reachable},
 };
 
-const DAY_S: u64 = 24 * 60 * 60;
+const HOUR_S: u64 = 60 * 60;
 
 /// The result of one check of a dry run.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -162,8 +162,11 @@ fn with_tls(
     let now = Clock::system().now().to_seconds();
     let description = inspect::names_and_expiry(files).ok().and_then(|(names, expires)| {
         let names = names.join(", ");
-        let days = plural(expires.0.checked_sub(now.0)? / DAY_S, "day");
-        Some(Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {days}")))
+        let left = match expires.0.checked_sub(now.0)? / HOUR_S {
+            hours @ ..48 => plural(hours, "hour"),
+            hours => plural(hours / 24, "day"),
+        };
+        Some(Ok(format!("{address} with TLS; {path} is valid for {names} and expires in {left}")))
     });
 
     description.into_iter().chain(faults.iter().map(|fault| Err(fault.to_string()))).collect()

@@ -45,8 +45,8 @@ const BEHIND: u64 = 2 * LOG_ENTRIES_MAX as u64;
 /// cost time.
 const SPLIT_EVERY: u32 = 4;
 const SHARDS_MAX: u16 = 6;
-/// Exit code of a node whose disk failed.
-const DISK_FAILED: i32 = 3;
+/// Exit code of a node whose disk is full. A service manager restarts the node after it.
+const DISK_FULL: i32 = 1;
 
 /// Power cuts of one round that has nothing else, and most fetches between two of them.
 const POWER_CUTS: usize = 50;
@@ -436,7 +436,11 @@ impl Round<'_> {
         .await;
         self.hosts.disk_of(node)?.free()?;
         let status = ended?;
-        ensure!(status.code() == Some(DISK_FAILED), "node {node} with a full disk: {status}");
+        let log = self.cluster.log_tail(node, 20)?;
+        ensure!(
+            status.code() == Some(DISK_FULL) && log.contains("space left"),
+            "node {node} with a full disk: {status}\n{log}"
+        );
         Ok(())
     }
 

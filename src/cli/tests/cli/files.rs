@@ -42,7 +42,8 @@ impl Folder {
         fs::read_to_string(self.0.path().join(name)).expect("the file is there")
     }
 
-    /// Runs `oncekey` with the words of `line`, which must exit with `code`, and returns its output.
+    /// Runs `oncekey` with the words of `line`, which must exit with `code`, and returns its
+    /// output.
     fn run(&self, line: &str, code: i32) -> String {
         let (found, text) = self.attempt(env!("CARGO_BIN_EXE_oncekey"), line.split(' '));
         assert_eq!(found, Some(code), "{line}: {text}");
@@ -120,6 +121,8 @@ fn no_error_quotes_a_secret_that_is_in_the_wrong_place() {
         format!("backup verify . --operator-key {jwk}"),
         format!("backup verify s3://a:{secret}@b --key operator.jwk"),
         format!("cluster status --admin https://a:{secret}@b/c"),
+        format!("cluster status --certificate -----BEGIN\n{secret}"),
+        format!("{CHECK} --set {secret}"),
         format!("user show bob --token-file={secret}"),
     ] {
         let (code, text) = folder.attempt(env!("CARGO_BIN_EXE_oncekey"), line.split(' '));
@@ -135,7 +138,9 @@ fn no_error_quotes_a_secret_that_is_in_the_wrong_place() {
 #[test]
 fn an_endless_file_is_refused() {
     let folder = Folder::of_a_node();
+    folder.save("long.toml", "a.a.a = 1\n".repeat(30_000));
     for (line, code, cause) in [
+        ("config check long.toml", 2, "limit of 256 KiB"),
         ("config check /dev/zero", 2, "limit of 2 MiB"),
         ("config check node.toml --set auth.jwks_file=/dev/zero", 2, "limit of 2 MiB"),
         ("cluster status --ca /dev/zero", 1, "limit of 2 MiB"),
@@ -157,6 +162,7 @@ fn a_node_asks_to_be_restarted_if_a_file_may_still_come() {
         ("tls.key=ca-key.pem", 1),
         ("tlog.key_file=late.key", 1),
         ("node.id=2", 2),
+        ("listen.admin=127.0.0.1:8080", 2),
     ] {
         folder.run(&format!("serve --config node.toml --set {setting}"), code);
     }
@@ -166,6 +172,10 @@ fn a_node_asks_to_be_restarted_if_a_file_may_still_come() {
 fn a_ca_whose_files_were_joined_for_a_rotation_issues_and_revokes() {
     let folder = Folder::of_a_node();
     folder.run("certs revoke --dir . operator.pem", 0);
+    folder.run("certs ca --dir new", 0);
+    // Other tools create a CA without a list.
+    folder.shell("rm new/crl.pem");
+    assert!(folder.run("certs revoke --dir new node-1.pem", 1).contains("`oncekey certs ca`"));
     folder.run("certs ca --dir new", 0);
     let old_list = folder.load("crl.pem");
     for name in ["ca.pem", "crl.pem"] {

@@ -2,9 +2,9 @@
 //!
 //! After a restore or an import, we do not know all the keys that a device has published. Its app
 //! may upload such a key again, because it sends all its unused keys each time, or repeats an
-//! upload that got no answer. So the *first upload* to each pool only shows us what the app has: its
-//! new keys are remembered as used, and none enters the pool. The app then counts too few keys, and
-//! uploads new ones.
+//! upload that got no answer. So the *first upload* to each pool only shows us what the app has:
+//! its new keys are remembered as used, and none enters the pool. The app then counts too few keys,
+//! and uploads new ones.
 //!
 //! An upload may come in parts, and these in any order. So all uploads up to the time of the first
 //! one count as that one.
@@ -81,9 +81,9 @@ pub(super) fn is_first_upload(
     command.time <= first_uploads.time_or(upload.kind, command.time)
 }
 
-/// Whether the sender of `command` promises that nobody has handed out its keys. An import does, and
-/// so does a publish that names the epoch of a restore. But an epoch says nothing about the server
-/// from which a device was imported.
+/// Whether the sender of `command` promises that nobody has handed out its keys. An import does,
+/// and so does a publish that names the epoch of a restore. But an epoch says nothing about the
+/// server from which a device was imported.
 fn has_new_keys(command: &PublishKeys, record: &Device) -> bool {
     let names_restore = command.epoch.is_some_and(|epoch| !epoch.is_first());
     matches!(command.mode, PublishMode::Import { .. }) || (names_restore && record.import.is_none())

@@ -79,8 +79,8 @@ pub(super) fn read_key(key: &mut KeyReader<'_>) -> Option<()> {
 
 /// Consecutive used keys of one account, packed into one record of a backup.
 ///
-/// Its key is what theirs have in common. Its value has groups of up to eight keys: a byte whose bit
-/// `i` is set if key `i` is reusable, and then their tags.
+/// Its key is what theirs have in common. Its value has groups of up to eight keys: a byte whose
+/// bit `i` is set if key `i` is reusable, and then their tags.
 pub(crate) struct Run {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,

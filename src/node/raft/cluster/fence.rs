@@ -1,12 +1,12 @@
 //! Stops a cluster from acknowledging writes, so that a last backup has all of them.
 //!
-//! A cluster is fenced when it is about to be replaced, often because it has lost its quorum. So the
-//! fence is in no log. Each node keeps it in a file, and takes a later one from the reports of the
-//! others.
+//! A cluster is fenced when it is about to be replaced, often because it has lost its quorum. So
+//! the fence is in no log. Each node keeps it in a file, and takes a later one from the reports of
+//! the others.
 //!
-//! A fenced node acknowledges no command of a client. It also takes neither commands nor log entries
-//! from a node that is not known to be fenced. So a node that has missed the fence can acknowledge
-//! writes only if such nodes are a quorum by themselves.
+//! A fenced node acknowledges no command of a client. It also takes neither commands nor log
+//! entries from a node that is not known to be fenced. So a node that has missed the fence can
+//! acknowledge writes only if such nodes are a quorum by themselves.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 

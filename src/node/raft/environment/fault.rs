@@ -26,8 +26,9 @@ impl Fault {
     }
 }
 
-/// Whether `message` reports a full disk. A cleanup may free space at any moment, so the node should
-/// be restarted. We match words, because openraft and the engines pass on only the text of an error.
+/// Whether `message` reports a full disk. A cleanup may free space at any moment, so the node
+/// should be restarted. We match words, because openraft and the engines pass on only the text of
+/// an error.
 pub(crate) fn is_disk_full(message: &str) -> bool {
     let message = message.to_lowercase();
     message.contains("no space left") || message.contains("quota exceeded")

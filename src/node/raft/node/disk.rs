@@ -130,8 +130,8 @@ fn open(
     Ok(OpenedDisk { identity: Arc::new(identity), wal, recovery, engine, gauge, integrity })
 }
 
-/// Takes all rights in `folder` from accounts that are neither its owner nor in its group. The files
-/// show who has fetched whose keys, and may have been created with any permissions.
+/// Takes all rights in `folder` from accounts that are neither its owner nor in its group. The
+/// files show who has fetched whose keys, and may have been created with any permissions.
 fn close_to_others(folder: &Path) -> io::Result<()> {
     let mode = fs::metadata(folder)?.permissions().mode();
     if mode & 0o007 != 0 {

@@ -95,8 +95,8 @@ impl Backup {
     }
 }
 
-/// Begins a backup of the users up to the hash `last`, on the nearest replica that has every earlier
-/// write.
+/// Begins a backup of the users up to the hash `last`, on the nearest replica that has every
+/// earlier write.
 pub(crate) async fn begin(
     groups: &Arc<Groups>,
     last: UserHash,

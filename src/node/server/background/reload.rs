@@ -70,9 +70,9 @@ fn reload_settings(app: &App, file: &ConfigFile) -> Result<(), String> {
         (_, None) => {}
     }
 
-    file.check(&draft).map_err(|error| error.to_string())?;
     if is_absent {
-        return Err("auth.backend_keys is absent; to remove the last key, set it to []".to_owned());
+        let advice = "to remove the last key, set it to []";
+        return Err(format!("auth.backend_keys is absent, so the old keys stay valid; {advice}"));
     }
-    Ok(())
+    file.check(&draft).map_err(|error| error.to_string())
 }

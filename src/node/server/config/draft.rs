@@ -36,13 +36,19 @@ impl ConfigFile {
     pub(crate) fn check(&self, draft: &Draft) -> Result<(), Error> {
         draft.config()?;
 
+        let path = self.path.display();
+        let overridden = draft.sources.overridden.get(shared::BACKEND_KEYS);
+        if overridden.is_some() && overridden != self.overridden_keys.as_ref() {
+            let reason = "but a variable or a flag overrides it; change that, and restart the node";
+            return Err(Error::new(format!("{path} has changed auth.backend_keys, {reason}")));
+        }
+
         let access = shared::of_access(&draft.sources);
         let changed = access.iter().filter(|(key, value)| self.access.get(*key) != Some(value));
         let changed = Vec::from_iter(changed.map(|(key, _)| *key)).join(", ");
         if changed.is_empty() {
             return Ok(());
         }
-        let path = self.path.display();
         Err(Error::new(format!("{path} has changed {changed}, which needs a restart of the node")))
     }
 }
@@ -120,6 +126,7 @@ impl Draft {
             path: path.into(),
             overrides: overrides.clone(),
             access: shared::of_access(&draft.sources),
+            overridden_keys: draft.sources.overridden.get(shared::BACKEND_KEYS).cloned(),
         });
         Ok(Self { file, ..draft })
     }

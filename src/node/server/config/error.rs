@@ -5,7 +5,7 @@
 //! that one mistake does not cause several errors.
 
 /// A file that is no configuration at all may have a fault in each of its lines.
-const FAULTS_MAX: usize = 100;
+pub(super) const FAULTS_MAX: usize = 100;
 
 /// What is wrong with a configuration, one fault on each line. Each names its key, and where the
 /// value came from.

@@ -117,6 +117,8 @@ pub struct ConfigFile {
     overrides: Overrides,
     /// The settings of access with which the node has started.
     access: BTreeMap<&'static str, String>,
+    /// The backend keys that the file had then, if a variable or a flag overrides them.
+    overridden_keys: Option<toml::Value>,
 }
 
 impl Config {

@@ -35,7 +35,10 @@ pub(crate) const KEY_SET_FILE: &str = "auth.jwks_file";
 pub(crate) const BACKEND_KEYS: &str = "auth.backend_keys";
 const CERTIFICATE_FILES: [&str; 2] = ["tls.ca", "tls.crl"];
 
-const NOT_SET: &str = "not set";
+/// The sections and settings that say who a node is, and whom it lets in.
+const ACCESS: [&str; 6] =
+    ["auth.", "tls.", "node.id", "cluster.name", "cluster.admission", "http.trusted_proxies"];
+
 /// A longer value is reported as a fingerprint.
 const VALUE_MAX_BYTES: usize = 200;
 
@@ -45,7 +48,8 @@ pub(crate) static DEFAULTS: LazyLock<BTreeMap<&str, String>> = LazyLock::new(|| 
     let keys = Settings::sections().into_iter().flat_map(|section| section.keys);
     let shared = keys.filter(|key| is_shared(key.path));
     let unset = Value::Array(Vec::new());
-    shared.map(|key| (key.path, normalize(key.default.as_ref().unwrap_or(&unset)))).collect()
+    let defaults = shared.map(|key| (key.path, normalize(key.default.as_ref().unwrap_or(&unset))));
+    defaults.chain([("tls.crl", "empty or not set".to_owned())]).collect()
 });
 
 fn is_shared(key: &str) -> bool {
@@ -64,13 +68,13 @@ pub(super) fn configured(sources: &Sources) -> BTreeMap<String, String> {
 pub(crate) fn of_certificates(
     certificates: &Certificates,
 ) -> impl Iterator<Item = (String, String)> {
-    let or_not_set = |value: Option<String>| value.unwrap_or_else(|| NOT_SET.to_owned());
-    certificates.fingerprints().map(move |(key, value)| (key.to_owned(), or_not_set(value)))
+    let or_default = |key, value: Option<String>| value.unwrap_or_else(|| DEFAULTS[key].clone());
+    certificates.fingerprints().map(move |(key, value)| (key.to_owned(), or_default(key, value)))
 }
 
 /// The values of the settings that decide who gets in, and that change only with a restart.
 pub(super) fn of_access(sources: &Sources) -> BTreeMap<&'static str, String> {
-    let decides_access = |key: &str| key.starts_with("auth.") || key.starts_with("tls.");
+    let decides_access = |key: &str| ACCESS.iter().any(|prefix| key.starts_with(prefix));
     let values = sources.all().filter(|(key, _)| decides_access(key) && *key != BACKEND_KEYS);
     values.map(|(key, value)| (key, value.map(normalize).unwrap_or_default())).collect()
 }
@@ -104,7 +108,7 @@ fn normalize(value: &Value) -> String {
             Ok(parsed @ (Value::Integer(_) | Value::Array(_))) => normalize(&parsed),
             _ => text.clone(),
         },
-        Value::Array(items) if items.is_empty() => NOT_SET.to_owned(),
+        Value::Array(items) if items.is_empty() => "not set".to_owned(),
         Value::Array(items) => {
             let mut items = Vec::from_iter(items.iter().map(normalize));
             items.sort();

@@ -20,11 +20,13 @@ use std::{
 use toml::{Table, Value};
 
 use super::{
-    error::{Error, all},
+    error::{Error, FAULTS_MAX, all},
     schema::Section,
 };
 
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// Parsing TOML can take 500 times its size in memory.
+const SETTINGS_MAX_BYTES: usize = 256 * 1024;
 
 /// An environment variable for devices and witnesses. It looks like a setting of the section
 /// `tlog`, but is not meant for a node.
@@ -56,6 +58,8 @@ impl fmt::Display for SettingSource {
 pub(super) struct Sources {
     values: BTreeMap<&'static str, Option<(Value, SettingSource)>>,
     unknown_keys: Vec<Error>,
+    /// The values of the file that a variable or a flag has replaced.
+    pub(super) overridden: BTreeMap<String, Value>,
 }
 
 impl Sources {
@@ -63,10 +67,15 @@ impl Sources {
         let keys = sections.into_iter().flat_map(|section| section.keys);
         let values =
             keys.map(|key| (key.path, key.default.map(|value| (value, SettingSource::Default))));
-        Self { values: values.collect(), unknown_keys: Vec::new() }
+        Self { values: values.collect(), unknown_keys: Vec::new(), overridden: BTreeMap::new() }
     }
 
     pub(super) fn add_file(&mut self, path: &Path, text: &str) -> Result<(), Error> {
+        if text.len() > SETTINGS_MAX_BYTES {
+            let (path, limit) = (path.display(), SETTINGS_MAX_BYTES >> 10);
+            return Err(Error::new(format!("{path} is larger than the limit of {limit} KiB")));
+        }
+
         let source = SettingSource::File(path.to_owned());
         let file: Table = toml::from_str(text).map_err(|error| {
             // The parser's own report quotes the line, and this may be a key file by mistake.
@@ -78,7 +87,7 @@ impl Sources {
 
         for (section, values) in file {
             let Value::Table(values) = values else {
-                self.unknown_keys.push(unknown(&section, &source));
+                self.note_unknown(&section, &source);
                 continue;
             };
             for (name, value) in values {
@@ -113,8 +122,19 @@ impl Sources {
 
     fn set(&mut self, key: &str, value: Value, source: SettingSource) {
         match self.values.get_mut(key) {
-            Some(stored) => *stored = Some((value, source)),
-            None => self.unknown_keys.push(unknown(key, &source)),
+            Some(stored) => {
+                if let Some((earlier, SettingSource::File(_))) = stored.replace((value, source)) {
+                    self.overridden.insert(key.to_owned(), earlier);
+                }
+            }
+            None => self.note_unknown(key, &source),
+        }
+    }
+
+    fn note_unknown(&mut self, key: &str, source: &SettingSource) {
+        if self.unknown_keys.len() < FAULTS_MAX {
+            let fault = format!("{key} is not a setting; `oncekey config` lists them ({source})");
+            self.unknown_keys.push(Error::new(fault));
         }
     }
 
@@ -246,10 +266,6 @@ impl Setting<Vec<String>> {
                 .ok_or_else(|| self.error("is an empty list")),
         }
     }
-}
-
-fn unknown(key: &str, source: &SettingSource) -> Error {
-    Error::new(format!("{key} is not a setting; `oncekey config` lists them ({source})"))
 }
 
 /// Whether `name` looks like a variable that Kubernetes sets for a service. For a service

@@ -76,7 +76,8 @@ fn lacks(given: &Setting<PathBuf>, missing: &Setting<PathBuf>) -> Error {
     given.error(format!("is set without {}", missing.key))
 }
 
-/// Refuses listeners that other machines can reach without TLS, or without authentication.
+/// Refuses listeners that other machines can reach without TLS, or without authentication,
+/// and two that have the same address.
 pub(super) fn check_listeners(settings: &Settings) -> Result<(), Error> {
     let Settings { listen, tls, .. } = settings;
     let has_public_files = tls.public_certificate.is_set() || tls.public_key.is_set();
@@ -87,8 +88,19 @@ pub(super) fn check_listeners(settings: &Settings) -> Result<(), Error> {
         if has_public_files { Ok(()) } else { check_tls(settings, &listen.public, "clients") },
         check_tls(settings, &listen.admin, "operators"),
         check_tls(settings, &listen.peer, "nodes"),
+        check_apart(&listen.admin, &listen.public),
+        check_apart(&listen.peer, &listen.public),
+        check_apart(&listen.peer, &listen.admin),
     ])
     .map(drop)
+}
+
+fn check_apart(one: &Setting<SocketAddr>, other: &Setting<SocketAddr>) -> Result<(), Error> {
+    let (first, second) = both(address(one), address(other))?;
+    if first == second {
+        return Err(one.error(format!("is {first}, which {} is, too", other.key)));
+    }
+    Ok(())
 }
 
 fn check_authentication(settings: &Settings, listener: &Setting<SocketAddr>) -> Result<(), Error> {

@@ -108,6 +108,9 @@ impl Pair {
         self.validity.check_now().map_err(|reason| LoadError::new(path, reason))?;
 
         match (host, self.chain.first()) {
+            (Some(_), Some(leaf)) if !is_for_servers(leaf) => {
+                Err(LoadError::new(path, "lacks the extended key usage serverAuth"))
+            }
             (Some(host), Some(leaf)) if !name::is_valid_for(leaf, host) => {
                 let reason = format!(
                     "is not valid for the advertised host {host}, so clients would refuse it: add that \
@@ -118,6 +121,19 @@ impl Pair {
             _ => Ok(()),
         }
     }
+
+    /// Whether the chain has an intermediate CA that has issued its first certificate.
+    pub(super) fn has_intermediate(&self) -> bool {
+        let mut chain = self.chain.iter().flat_map(|der| X509Certificate::from_der(der));
+        let Some((_, leaf)) = chain.next() else { return false };
+        chain.any(|(_, ca)| ca.subject() == leaf.issuer() && ca.subject() != ca.issuer())
+    }
+}
+
+/// A certificate without extended key usages is for everything.
+fn is_for_servers(leaf: &CertificateDer<'_>) -> bool {
+    let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
+    leaf.extended_key_usage().ok().flatten().is_none_or(|usage| usage.value.server_auth)
 }
 
 /// What to do if a revocation list names the node's own certificate.
@@ -196,6 +212,12 @@ pub(super) fn pair(files: &CertificateFiles) -> Result<Pair, LoadError> {
         LoadError::new(&files.certificate, format!("with {} {error}", files.key.display()))
     })?;
     let validity = validity(&files.certificate, &chain)?;
+
+    let is_ca = |der| X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.is_ca());
+    if matches!(&chain[..], [first, .., last] if is_ca(first) && !is_ca(last)) {
+        let reason = "begins with a CA; put the certificate of the key first";
+        return Err(LoadError::new(&files.certificate, reason));
+    }
     Ok(Pair { chain, key, digest, validity })
 }
 

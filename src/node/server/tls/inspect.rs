@@ -9,6 +9,7 @@ use super::{
     CertificateFiles, LoadError, MinVersion, NodeFiles,
     files::{self, IfRevoked, Pair},
     name, peers,
+    revocations::Revocations,
 };
 
 /// Returns the reasons why clients of the `advertised` address cannot be served with `files`.
@@ -27,7 +28,8 @@ pub(crate) fn peer(files: &NodeFiles, node: NodeId, cluster: &str) -> Vec<LoadEr
     let required = [&files.own.certificate, &files.own.key, &files.authorities];
     let loaded = files::pair(&files.own).and_then(|pair| {
         pair.check(&files.own.certificate, None)?;
-        peers::load(files, pair, IfRevoked::Fail, node, cluster, MinVersion::Tls13)
+        let none = &mut Revocations::default();
+        peers::load(files, pair, IfRevoked::Fail, node, cluster, MinVersion::Tls13, none)
     });
     faults(required.into_iter().chain(&files.revoked), loaded.err())
 }

@@ -22,6 +22,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use oncekey_raft::environment::PeerSecurity;
 use oncekey_types::{NodeId, UnixSeconds};
+use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
 
@@ -116,8 +117,17 @@ impl Certificates {
         if let Some(files) = tls.node.clone() {
             let cluster = cluster.to_owned();
             let paths = files.own.clone();
+            let lists = Mutex::default();
             let configure = move |pair, if_revoked| {
-                peers::load(&files, pair, if_revoked, node, &cluster, min_version)
+                peers::load(
+                    &files,
+                    pair,
+                    if_revoked,
+                    node,
+                    &cluster,
+                    min_version,
+                    &mut lists.lock(),
+                )
             };
             let host = host.filter(|_| is_reachable(listener));
             let (current, certificate) = reload::load("node", paths, host, configure)?;

@@ -92,9 +92,9 @@ impl KnownOperators {
         Ok(name)
     }
 
-    /// The subject and the expiry time of the first certificate that is expiring. Forgets those that
-    /// `verifier` no longer accepts, such as revoked ones, and short-lived ones, which a person gets
-    /// for one day's work and lets expire.
+    /// The subject and the expiry time of the first certificate that is expiring. Forgets those
+    /// that `verifier` no longer accepts, such as revoked ones, and short-lived ones, which a
+    /// person gets for one day's work and lets expire.
     pub(super) fn next_expiring(
         &self,
         verifier: &OperatorVerifier,

@@ -47,7 +47,7 @@ pub(super) struct NodeTls {
 }
 
 /// Loads the CAs and revocation lists of `files` for `node` of `cluster`, and checks that other
-/// nodes will accept the certificate in `pair`.
+/// nodes will accept the certificate in `pair`. If it succeeds, it replaces the lists `in_use`.
 pub(super) fn load(
     files: &NodeFiles,
     Pair { chain, key, mut digest, .. }: Pair,
@@ -55,6 +55,7 @@ pub(super) fn load(
     node: NodeId,
     cluster: &str,
     public_min_version: MinVersion,
+    in_use: &mut Revocations,
 ) -> Result<Loaded<NodeTls>, LoadError> {
     let unusable = |reason: String| LoadError::new(&files.own.certificate, reason);
     let foreign = |reason| LoadError::foreign(&files.own.certificate, reason);
@@ -72,14 +73,23 @@ pub(super) fn load(
 
     // Verify our own certificate as the other nodes will.
     let path = &files.authorities;
-    let roots = files::authorities(path, files::read(path, &mut digest)?)?;
-    let revoked = match &files.revoked {
-        Some(path) => Revocations::parse(path, files::read(path, &mut digest)?, &roots, &chain)?,
+    let mut trusted = files::read(path, &mut digest)?;
+    let revocations = match &files.revoked {
+        Some(path) => {
+            let pem = files::read(path, &mut digest)?;
+            let revocations = Revocations::parse(path, pem, &trusted.certificates, &chain)?;
+            revocations.check_successor(path, in_use, &trusted.certificates)?;
+            revocations
+        }
         None => Revocations::default(),
     };
+    // rustls never checks whether a trust anchor is revoked, and an intermediate CA may be one.
+    trusted.certificates.retain(|authority| !revocations.contains(authority));
+    let roots = files::authorities(path, trusted)?;
     let keys = roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()).collect();
-    let fingerprints = [("tls.ca", fingerprint(&keys)), ("tls.crl", fingerprint(&revoked.serials))];
-    let verifiers = Verifiers::new(roots, revoked.lists, cluster).map_err(|error| {
+    let fingerprints =
+        [("tls.ca", fingerprint(&keys)), ("tls.crl", fingerprint(&revocations.revoked))];
+    let verifiers = Verifiers::new(roots, revocations.lists.clone(), cluster).map_err(|error| {
         let path = files.revoked.as_ref().unwrap_or(path);
         LoadError::new(path, format!("cannot be used to check other nodes: {error}"))
     })?;
@@ -97,12 +107,6 @@ pub(super) fn load(
             if if_revoked == IfRevoked::Fail {
                 return Err(unusable("is revoked; give the node a new certificate".to_owned()));
             }
-        }
-        Err(Error::InvalidCertRevocationList(error)) => {
-            return Err(unusable(format!(
-                "cannot be checked against tls.crl ({error:?}); its CA must have signed the list, and \
-                 must not share its name with another CA"
-            )));
         }
         Err(error) => {
             return Err(unusable(format!("would be refused by the other nodes: {error}")));
@@ -139,6 +143,7 @@ pub(super) fn load(
     dialling.enable_sni = false;
     let dialling = Arc::new(dialling);
 
+    *in_use = revocations;
     let value = NodeTls { public, admin, operators, dialling, accepting, fingerprints, verifiers };
     Ok(Loaded { value, digest: digest.finalize().into() })
 }

@@ -2,7 +2,8 @@
 //!
 //! A new certificate is used only if the node could start with it, and if it has all names of the
 //! old one. Otherwise the old certificate stays in use. New CAs and revocation lists take effect
-//! even then, and even if they revoke the node's own certificate, because they may lock out a thief.
+//! even then, and even if they revoke the node's own certificate, because they may lock out a
+//! thief.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -90,6 +91,11 @@ fn check_renewal(path: &Path, host: Option<&str>, old: &Pair, new: &Pair) -> Res
         return Ok(());
     }
     new.check(path, host)?;
+    if host.is_some() && old.has_intermediate() && !new.has_intermediate() {
+        let reason = "lacks an intermediate CA, which the certificate in use has: use the full chain, \
+                      or restart the node if clients trust its issuer directly";
+        return Err(LoadError::new(path, reason));
+    }
 
     let listed = name::all_names(new_leaf);
     let mut missing = name::all_names(old_leaf);

@@ -27,10 +27,21 @@ impl Ca {
     fn new(name: &str) -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
+        Self { pem, issuer: Issuer::new(params, key) }
+    }
+
+    /// A CA below this one, whose certificate has the number `serial`.
+    fn intermediate(&self, name: &str, serial: u64) -> Self {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.serial_number = Some(serial.into());
+        let key = KeyPair::generate().unwrap();
+        let pem = params.signed_by(&key, &self.issuer).unwrap().pem();
         Self { pem, issuer: Issuer::new(params, key) }
     }
 
@@ -432,8 +443,63 @@ async fn each_list_of_a_file_takes_effect_or_the_file_is_refused() {
     let presented = Arc::new(present(&node, &thief.own, &TLS13).await.unwrap());
     assert_eq!(node.certificates.verify_operator(&presented).unwrap_err(), "is revoked");
 
+    // A reload keeps the list of a CA that is still trusted.
+    fs::write(node.dir.path().join("crl.pem"), old.revoke(99)).unwrap();
+    node.certificate().reload();
+    assert!(node.certificate().reload_error().unwrap().contains("would undo revocations"));
+    assert_eq!(node.certificates.verify_operator(&presented).unwrap_err(), "is revoked");
+
     let error = with_lists(old.revoke(98) + &old.revoke(99)).err().unwrap();
     assert!(error.to_string().contains("has two lists of the CA CN=old"), "{error}");
+    let error = with_lists(old.revoke(99) + &Ca::new("new").revoke(7)).err().unwrap();
+    assert!(error.to_string().contains("give each CA a name of its own"), "{error}");
+}
+
+/// Puts the certificate of `ca` behind the one in `files`.
+fn add_to_chain(files: &NodeFiles, ca: &Ca) {
+    let leaf = fs::read_to_string(&files.own.certificate).unwrap();
+    fs::write(&files.own.certificate, leaf + &ca.pem).unwrap();
+}
+
+#[tokio::test]
+async fn a_revoked_intermediate_ca_certifies_nobody_even_if_it_is_among_the_cas() {
+    let root = Ca::new("root");
+    let middle = root.intermediate("middle", 7);
+    let dir = tempfile::tempdir().unwrap();
+    let operator = middle.issue(dir.path(), &["operator.test.oncekey"], |_| {});
+    add_to_chain(&operator, &middle);
+
+    for (also_trusted, serial) in [("", 99), ("", 7), (&middle.pem, 99), (&middle.pem, 7)] {
+        let node = Node::try_new(1, |dir| {
+            let files = root.node(dir, 1, 1);
+            fs::write(&files.authorities, format!("{also_trusted}{}", root.pem)).unwrap();
+            fs::write(dir.join("crl.pem"), root.revoke(serial)).unwrap();
+            NodeFiles { revoked: Some(dir.join("crl.pem")), ..files }
+        });
+        let node = node.unwrap();
+        let presented = Arc::new(present(&node, &operator.own, &TLS13).await.unwrap());
+        let refusal = node.certificates.verify_operator(&presented).err();
+        assert_eq!(refusal.as_deref(), (serial == 7).then_some("is revoked"));
+    }
+}
+
+#[test]
+fn a_renewed_certificate_for_clients_keeps_its_intermediate_ca() {
+    let middle = Ca::new("root").intermediate("middle", 7);
+    let issue = |dir: &Path| middle.issue(dir, &[&name(1), "192.0.2.1"], |_| {});
+    let node = Node::listening_at("192.0.2.1:8080", 1, |dir| {
+        let files = issue(dir);
+        add_to_chain(&files, &middle);
+        files
+    });
+    let node = node.unwrap();
+
+    let renewed = issue(node.dir.path());
+    node.certificate().reload();
+    assert!(node.certificate().reload_error().unwrap().contains("lacks an intermediate CA"));
+    add_to_chain(&renewed, &middle);
+    node.certificate().reload();
+    assert_eq!(node.certificate().reload_error(), None);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A cache of records from the engine. `shard` describes how it stays consistent.
 //!
-//! A record may stay here for months, and memory can flip bits. So each has a checksum, and one that
-//! fails it is read from the disk again.
+//! A record may stay here for months, and memory can flip bits. So each has a checksum, and one
+//! that fails it is read from the disk again.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

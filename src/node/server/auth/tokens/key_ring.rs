@@ -3,7 +3,8 @@
 //! A file is reloaded every few seconds, and a URL as often as configured. Both are also reloaded
 //! when no key verifies a token, but at most every ten seconds. If new keys cannot be loaded, the
 //! old ones stay in use, and the node tries again every few seconds. A well-formed set replaces
-//! them even if it has no usable key, because that is how an issuer withdraws a key that has leaked.
+//! them even if it has no usable key, because that is how an issuer withdraws a key that has
+//! leaked.
 //!
 //! Downloaded keys are not cached on disk, because a restarted node could then use a key that the
 //! issuer has revoked. So a node that starts while the issuer is down has no keys. It reports that
