@@ -7,7 +7,7 @@ use crate::{ByteString, OneTimePreKeyId, SignedPreKeyId, UnixSeconds};
 
 // Binary formats encode the position of a variant, so never reorder or reuse one.
 /// The algorithm and format of an identity key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(
     feature = "serde",
     derive(serde::Serialize, serde::Deserialize),
@@ -51,7 +51,7 @@ pub enum IdentityKind {
 }
 
 /// An identity key (IK).
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IdentityKey {

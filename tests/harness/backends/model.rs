@@ -105,13 +105,13 @@ fn levels(pools: &[PoolCount]) -> Levels {
 }
 
 pub(super) struct Checker {
-    /// Every state that explains all replies so far.
-    states: Vec<State>,
+    /// Every state that explains all replies so far. There may be tens of thousands.
+    states: BTreeSet<State>,
 }
 
 impl Checker {
     pub(super) fn new() -> Self {
-        Self { states: vec![State::default()] }
+        Self { states: [State::default()].into() }
     }
 
     pub(super) fn has_device(&self) -> bool {
@@ -121,12 +121,12 @@ impl Checker {
     /// Fails unless some order of these concurrent `requests` explains their `replies`.
     pub(super) fn check(&mut self, requests: &[Request], replies: &[Reply]) -> Result<()> {
         let open = Vec::from_iter(requests.iter().zip(replies).map(OpenRequest::new));
-        let mut found = Vec::new();
+        let mut found = BTreeSet::new();
         for state in &self.states {
             state.linearize(&open, &mut found);
         }
 
-        let mut state = self.states[0].clone();
+        let mut state = self.states.first().cloned().unwrap_or_default();
         let in_order: Vec<_> = requests.iter().map(|request| state.apply(request, &[])).collect();
         ensure!(
             !found.is_empty(),
@@ -155,7 +155,7 @@ impl<'a> OpenRequest<'a> {
     }
 }
 
-#[derive(Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct State {
     device: Device,
     /// All keys that were ever handed out.
@@ -163,10 +163,10 @@ struct State {
     /// Writes from before this time are those of a removed device. It is zero without one.
     ended: TimestampMs,
     /// The identity keys of the installations that have ended.
-    former: Vec<IdentityKey>,
+    former: BTreeSet<IdentityKey>,
 }
 
-#[derive(Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Device {
     /// `None` while the device is not registered.
     identity: Option<IdentityKey>,
@@ -180,7 +180,7 @@ struct Device {
     latest: TimestampMs,
 }
 
-#[derive(Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Pool {
     /// Each key has the time of its latest publish. A replacement may change their order.
     waiting: BTreeMap<u32, TimestampMs>,
@@ -191,7 +191,7 @@ struct Pool {
 }
 
 /// A signed or last-resort prekey, and the time of the latest publish that had one.
-#[derive(Clone, PartialEq, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Reusable {
     id: Option<u32>,
     time: TimestampMs,
@@ -199,9 +199,9 @@ struct Reusable {
 
 impl State {
     /// Adds to `found` the state after each order in which the `open` requests get their replies.
-    fn linearize(&self, open: &[OpenRequest<'_>], found: &mut Vec<Self>) {
-        if open.is_empty() && !found.contains(self) {
-            found.push(self.clone());
+    fn linearize(&self, open: &[OpenRequest<'_>], found: &mut BTreeSet<Self>) {
+        if open.is_empty() {
+            found.insert(self.clone());
         }
         for first in 0..open.len() {
             let mut rest = open.to_vec();

@@ -250,6 +250,7 @@ impl Run {
         self.history = history.restored();
         self.retries = Retries::default();
         let split_at: Vec<_> = split_at.iter().map(|user| user_id(USERS[*user])).collect();
+        self.cluster.version = self.model.version;
         self.cluster.restore(records, epoch, &split_at);
         self.outcomes.push(format!("a restore into {} shards", self.cluster.len()));
         if records.iter().any(|(key, _)| Kind::of(key) == Some(Kind::Unswept)) {
@@ -257,8 +258,8 @@ impl Run {
         }
     }
 
-    /// Finishes the running split, sweeps, and lets all retries expire. Then every record must belong
-    /// to an account.
+    /// Finishes the running split, sweeps, and lets all retries expire. Then every record must
+    /// belong to an account.
     fn end(&mut self) {
         while self.cluster.is_splitting() {
             self.advance_split(1, PART_BYTES);
@@ -363,6 +364,7 @@ fn check_histories(cases: u32, splits: Splits, expected: &'static str) {
             for (position, step) in start.iter().chain(&steps).enumerate() {
                 if position == upgrade {
                     run.model.version = ClusterVersion::SUPPORTED;
+                    run.cluster.version = ClusterVersion::SUPPORTED;
                 }
                 run.step(step);
             }

@@ -22,6 +22,8 @@ pub(super) struct Cluster {
     shards: Vec<Shard>,
     /// All shards share one sequence of indexes, so that the model can predict them.
     pub(super) index: u64,
+    /// The version of the entries that the leaders propose by themselves.
+    pub(super) version: ClusterVersion,
     bounds: Bounds,
     split: Option<Split>,
     /// The commands of splits and sweeps so far, each with its shard.
@@ -58,7 +60,15 @@ pub(super) struct Adoption {
 
 impl Cluster {
     pub(super) fn new(bounds: Bounds, index: u64) -> Self {
-        Self { shards: vec![Shard::default()], index, bounds, split: None, sent: Vec::new() }
+        let version = ClusterVersion::FIRST;
+        Self {
+            shards: vec![Shard::default()],
+            index,
+            version,
+            bounds,
+            split: None,
+            sent: Vec::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -176,7 +186,7 @@ impl Cluster {
             time: TimestampMs(time),
             wall: TimestampMs(0),
             policy,
-            version: Default::default(),
+            version: self.version,
             commands,
         };
         self.shards[shard].apply(self.index, &batch, &self.bounds)
@@ -273,7 +283,7 @@ impl Cluster {
 
     /// Restores a backup into a new cluster, which has split at these `users` before.
     pub(super) fn restore(&mut self, records: &[Record], epoch: Epoch, users: &[UserId]) {
-        *self = Self::new(self.bounds, self.index);
+        *self = Self { version: self.version, ..Self::new(self.bounds, self.index) };
         for user in users {
             self.begin_split(user);
             while self.is_splitting() {
