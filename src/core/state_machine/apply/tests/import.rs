@@ -74,6 +74,7 @@ fn a_dry_run_finds_what_the_devices_of_a_user_refuse_each_other() {
         vec![import(9), import(1), import(1), other_export],
         vec![import(9), with_pool(1, pool(kind, [7])), with_pool(2, reusable.clone())],
         vec![
+            import(9),
             with_pool(1, reusable.clone()),
             with_pool(2, pool(kind, [7])),
             with_pool(3, reusable),
