@@ -144,8 +144,10 @@ def restored(client, node, device):
     assert "last_resort" in kyber, kyber
     assert backend.fetch(device, status=409, require_opk=True)["code"] == "one_time_prekey_required"
 
-    four_calls(backend, device)
-    four_calls(backend, Device(new_key()))
+    # The old cluster may have handed out the keys of a pool's first upload.
+    for uploader in [device, Device(new_key())]:
+        assert backend.publish(uploader, uploader.new_keys(10))["added"] == 0
+        four_calls(backend, uploader)
 
 
 def check_served_description(node):
