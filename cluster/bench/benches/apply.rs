@@ -98,7 +98,7 @@ impl Replica {
         let began = cpu_time();
         let records = Records(self.shard.read());
         let idempotency_index = &mut self.idempotency_index;
-        let mode = if self.is_leader { BundleMode::Build } else { BundleMode::Skip };
+        let mode = if self.is_leader { BundleMode::Build } else { BundleMode::SKIP };
         let applied = apply_next(&records, index, &batch, idempotency_index, mode).unwrap();
         self.checksum.update(&records, &applied.changes).unwrap();
         drop(records);

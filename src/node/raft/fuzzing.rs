@@ -20,7 +20,7 @@ use crate::{
         codec::{self, StateHeader},
         types::{Entry, LogId, Proposal, StoredMembership, Vote},
     },
-    shard::forwarder::Outcomes,
+    shard::outcomes::Outcomes,
     transport::wire::{self, Hello, HelloReply, ReplyHead, Request, RequestHead},
 };
 
@@ -200,7 +200,7 @@ fn group_members() -> Membership<NodeId, Member> {
 fn entries() -> Vec<Entry> {
     let payloads = [
         EntryPayload::Blank,
-        EntryPayload::Normal(Proposal(Bytes::from_static(b"\x01batch"))),
+        EntryPayload::Normal(Proposal::from(Bytes::from_static(b"\x01batch"))),
         EntryPayload::Membership(group_members()),
     ];
     payloads.into_iter().map(|payload| Entry { log_id: log_id(), payload }).collect()

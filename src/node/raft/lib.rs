@@ -34,6 +34,12 @@
 //! 5. When a quorum has the entry, `replication/applier.rs` applies it on the group's own thread.
 //!    Only now is a key taken from its pool. Each caller gets its outcome back along the same way.
 //!
+//! If the leader is distant, that takes two round trips: one to the leader, and one from there to a
+//! follower. But among three voters, the leader and the forwarding node are a quorum themselves. So
+//! the leader announces that it has synced the entry, and that node commits it, applies it and
+//! answers, all after one round trip. `group/early_commit.rs` has the argument, and
+//! `shard/shortcut.rs` takes the first of the two answers.
+//!
 //! An upload ([`Node::write`]) takes the same path, except in step 2. Its command is forwarded in a
 //! frame of its own, on a separate connection for writes, so that no fetch waits behind it on a
 //! slow link.
@@ -41,12 +47,12 @@
 //! # Reads
 //!
 //! [`Node::query`] is linearizable. The leader has a quorum confirm that it still leads, and
-//! returns its commit index (Raft's ReadIndex, in `group/read_index.rs`). With three voters, a
-//! follower's request is itself that confirmation. The node that got the
-//! query waits until its own replica has applied that index, and answers from there. If it has no
-//! replica, or the replica lags, the leader answers (`requests/follower_read.rs`).
-//! [`Node::query_local`] and [`Node::query_any_replica`] read one replica without a quorum, and the
-//! result says how stale it may be.
+//! returns the last entry that it has committed or announced (Raft's ReadIndex, in
+//! `group/read_index.rs`). With three voters, a follower's request is itself that confirmation. The
+//! node that got the query waits until its own replica has applied that index, and answers from
+//! there. If it has no replica, or the replica lags, the leader answers
+//! (`requests/follower_read.rs`). [`Node::query_local`] and [`Node::query_any_replica`] read one
+//! replica without a quorum, and the result says how stale it may be.
 //!
 //! # Elections
 //!

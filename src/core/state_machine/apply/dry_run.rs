@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use oncekey_types::{LogIndex, TimestampMs};
 use serde::{Deserialize, Serialize};
 
-use super::{Bounds, BundleMode, IdempotencyIndex, Machine, overlay::Overlay};
+use super::{Bounds, IdempotencyIndex, Machine, overlay::Overlay};
 use crate::{
     ApplyFault, ClusterVersion,
     command::{Command, Policy, PublishKeys},
@@ -55,7 +55,7 @@ impl<'a, S: StateRead> Machine<'a, S> {
             wall,
             bounds: &Bounds::STANDARD,
             idempotency_index,
-            bundle_mode: BundleMode::Build,
+            builds_bundles: true,
             record: IdempotencyRecord {
                 expires: meta.time,
                 tags: Vec::new(),

@@ -16,7 +16,7 @@ use std::collections::hash_map::Entry;
 
 use oncekey_types::{LogIndex, TimestampMs, UserId, key::SignedPreKey, limits::BATCH_COMMANDS_MAX};
 
-use super::{BundleMode, CommandError, Machine, SignedPreKeyAge, overlay::Overlay};
+use super::{CommandError, Machine, SignedPreKeyAge, overlay::Overlay};
 use crate::{
     ApplyFault,
     command::{Caller, Fetch},
@@ -235,7 +235,7 @@ impl<S: StateRead> Machine<'_, S> {
         account: &Account,
         issued: &[Issued],
     ) -> Result<Vec<Bundle>, ApplyFault> {
-        if self.bundle_mode == BundleMode::Skip {
+        if !self.builds_bundles {
             return Ok(Vec::new());
         }
 

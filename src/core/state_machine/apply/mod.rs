@@ -78,7 +78,7 @@ mod split;
 pub(crate) mod tlog;
 mod used_keys;
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, ops::Range, time::Duration};
 
 use oncekey_types::{
     DeviceId, HashRange, LogIndex, TimestampMs, UserId,
@@ -131,14 +131,26 @@ pub struct SignedPreKeyAge {
 }
 
 /// Whether the outcomes of fetches contain their bundles. The changes to the state are the same in
-/// both modes.
+/// all modes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BundleMode {
+pub enum BundleMode<'a> {
     /// A caller on this node waits for the outcomes.
     Build,
-    /// Nobody waits for the outcomes, as on a follower. Leaving out the bundles saves reading the
-    /// devices.
-    Skip,
+    /// Callers wait only for the outcomes of the commands at these positions, as on a follower.
+    /// Leaving out the other bundles saves reading their devices.
+    Only(&'a [Range<usize>]),
+}
+
+impl BundleMode<'_> {
+    /// Nobody waits for any outcome.
+    pub const SKIP: Self = Self::Only(&[]);
+
+    fn builds(self, position: usize) -> bool {
+        match self {
+            Self::Build => true,
+            Self::Only(awaited) => awaited.iter().any(|range| range.contains(&position)),
+        }
+    }
 }
 
 /// Applies `batch`, the log entry at `index`, and returns its outcomes and its changes to `state`.
@@ -169,7 +181,7 @@ pub fn apply_next(
     index: LogIndex,
     batch: &Batch,
     idempotency_index: &mut IdempotencyIndex,
-    bundle_mode: BundleMode,
+    bundle_mode: BundleMode<'_>,
 ) -> Result<Applied, ApplyFault> {
     apply_within(state, index, batch, &Bounds::STANDARD, idempotency_index, bundle_mode)
 }
@@ -207,7 +219,7 @@ fn apply_within(
     batch: &Batch,
     bounds: &Bounds,
     idempotency_index: &mut IdempotencyIndex,
-    bundle_mode: BundleMode,
+    bundle_mode: BundleMode<'_>,
 ) -> Result<Applied, ApplyFault> {
     // A batch of fetches changes one account each, the meta record and one idempotency record.
     let commands = batch.commands.len();
@@ -240,7 +252,7 @@ fn apply_within(
         wall: batch.wall,
         bounds,
         idempotency_index,
-        bundle_mode,
+        builds_bundles: true,
         record: IdempotencyRecord {
             expires,
             tags: Vec::with_capacity(commands),
@@ -252,7 +264,8 @@ fn apply_within(
     };
 
     let mut outcomes = Vec::with_capacity(commands);
-    for command in &batch.commands {
+    for (position, command) in batch.commands.iter().enumerate() {
+        machine.builds_bundles = bundle_mode.builds(position);
         outcomes.push(machine.apply(command)?);
     }
 
@@ -285,7 +298,8 @@ struct Machine<'a, S> {
     wall: TimestampMs,
     bounds: &'a Bounds,
     idempotency_index: &'a mut IdempotencyIndex,
-    bundle_mode: BundleMode,
+    /// Whether a caller waits for the bundles of the current command.
+    builds_bundles: bool,
     /// The open idempotency record, which collects what the fetches of this batch take.
     record: IdempotencyRecord,
     /// A cache of the idempotency records that this batch has read, by number. Retries of fetches

@@ -42,8 +42,10 @@ impl Freshness {
 
         // Keep the pending read point until its entry is applied. A follower of a busy shard is
         // always a little behind, so if each new read point replaced the pending one, the follower
-        // would never reach any.
+        // would never reach any. Only a lower one replaces it: the pending entry was then announced
+        // but lost in a failover, and a quiet shard may not reach its index again.
         self.note_applied(applied);
+        self.next.take_if(|(needed, _)| point.index < *needed);
         self.next.get_or_insert((point.index, at));
         self.note_applied(applied);
     }

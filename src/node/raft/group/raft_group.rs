@@ -56,7 +56,7 @@ use crate::{
 const COMPARISON_MAX: Duration = Duration::from_secs(20);
 
 /// An openraft instance with its log and its state, and what this node knows about the group's
-/// leader. `rpc.rs`, `read_index.rs` and `voters.rs` add further methods.
+/// leader. `rpc.rs`, `early_commit.rs`, `read_index.rs` and `voters.rs` add further methods.
 pub(crate) struct Group {
     /// The shard, or the membership group.
     pub(crate) id: ShardId,
@@ -79,8 +79,20 @@ pub(crate) struct Group {
     /// Nothing else is locked or awaited under this lock, so take a view first.
     pub(super) failover: Mutex<Failover>,
     pub(super) freshness: Mutex<Freshness>,
+    pub(super) early_commit: Mutex<EarlyCommit>,
     /// Where requests go, as `failover` has last decided.
     pub(crate) destination: watch::Sender<Destination>,
+}
+
+/// What this node knows for [early commits](crate::group::early_commit). Each id only grows.
+#[derive(Clone, Copy, Default)]
+pub(super) struct EarlyCommit {
+    /// The last entry that this node has announced as a leader.
+    pub(super) announced: Option<LogId>,
+    /// The last entry that a leader has announced to this node.
+    pub(super) synced_by_leader: Option<LogId>,
+    /// The last entry that this node has accepted from the leader that wrote it, and has synced.
+    pub(super) synced_here: Option<LogId>,
 }
 
 /// What a [`Group`] is made of.
@@ -133,6 +145,7 @@ impl Group {
             cluster: parts.cluster,
             destination: watch::Sender::default(),
             freshness: Mutex::default(),
+            early_commit: Mutex::default(),
         }
     }
 
@@ -402,8 +415,8 @@ impl Group {
         self.raft.trigger().transfer_leader(to).await
     }
 
-    /// The [`ReadPoint`] of this leader: the last entry that it has applied, and how long ago a
-    /// quorum acknowledged it as the leader.
+    /// The [`ReadPoint`] of this leader: the last entry that it has applied or announced, and how
+    /// long ago a quorum acknowledged it as the leader.
     ///
     /// Returns `None` unless this node leads and has applied an entry of its own term, and with it
     /// all earlier entries. A majority must also have confirmed its state, so that no node
@@ -432,7 +445,10 @@ impl Group {
         let matched = metrics.replication.iter().flatten().map(|(_, matched)| *matched);
         let replicated = matched.min().flatten().map(|matched| matched.index);
         let log_time = self.log_clock.now();
-        Some(ReadPoint { index: applied.index, ago_ms, log_time, is_stuck, replicated })
+        drop(metrics);
+        let announced = self.early_commit.lock().announced;
+        let index = announced.map_or(applied, |announced| announced.max(applied)).index;
+        Some(ReadPoint { index, ago_ms, log_time, is_stuck, replicated })
     }
 
     /// The last entry that every voter and learner is known to have.

@@ -5,6 +5,10 @@
 //! Usually the proof is a round of heartbeats, of which openraft counts only those that it sent
 //! after the read began (Ongaro, *Consensus: Bridging Theory and Practice*, section 6.4).
 //!
+//! The *read index* is the leader's commit index, or the last entry that it has
+//! [announced](crate::group::early_commit#reads) if that is later. A replica that has applied it
+//! has every write that was acknowledged before the read began.
+//!
 //! # One round trip
 //!
 //! A follower that asks for a read can bring the proof with it, which saves that round:
@@ -15,32 +19,38 @@
 //!
 //! A later leader needs the votes of a quorum, and so of one of the two. But both still had this
 //! leader's vote after the read began, and a vote never goes back. So no later leader had been
-//! elected by then, and this leader has committed every write that was acknowledged before.
+//! elected by then, and this leader's read index covers every write that was acknowledged before.
 //!
 //! The leader must also have committed an entry in its own term. Until then, its commit index may
-//! miss writes of earlier leaders, and it may not know the current voters. Afterwards, any candidate
-//! uses voter sets whose quorums overlap with this leader's, because the membership changes by one
-//! step of joint consensus at a time.
+//! miss writes of earlier leaders, and it may not know the current voters. Afterwards, any
+//! candidate uses voter sets whose quorums overlap with this leader's, because the membership
+//! changes by one step of joint consensus at a time.
 //!
-//! Neither vote may come from openraft's metrics, which can lag behind a vote that was granted. The
+//! Without such a proof, a leader with distant followers asks enough of them for their votes, and
+//! the same argument holds. It does not rely on heartbeats alone, because openraft sends a follower
+//! one at a time, so a read could wait for two round trips.
+//!
+//! No vote may come from openraft's metrics, which can lag behind a vote that was granted. The
 //! follower's comes from its log store, which has a vote before anybody learns of it. The leader's
 //! comes from openraft's own state, which stops leading at a restart. The log store would then
 //! still show this node as the leader, with an old commit index.
 
 use std::time::Duration;
 
-use oncekey_types::{LogIndex, NodeId};
+use futures_util::future::join_all;
+use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     RaftState, ReadPolicy,
     errors::{LinearizableReadError, RaftError},
     raft::linearizable_read::LinearizerOption,
 };
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
     environment::poll::poll_once,
     group::{error::LeaderError, raft_group::Group},
-    replication::types::{TypeConfig, Vote, is_quorum},
+    replication::types::{LogId, TypeConfig, Vote, is_quorum},
 };
 
 /// Extra time that a voter has to reply, on top of its liveness timeout.
@@ -53,22 +63,45 @@ pub(crate) struct FollowerVote {
     pub(crate) vote: Vote,
 }
 
+/// Asks a follower for the vote that it has now.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GetVote {
+    pub(crate) shard: ShardId,
+}
+
 impl Group {
-    /// Like [`Self::confirm_leadership`], for a read that another node has asked for. Sends no
-    /// heartbeats if that node's vote is proof enough.
-    pub(crate) async fn confirm_leadership_with(
+    /// Confirms that this node leads, and returns the read index. Sends no heartbeats if the vote
+    /// of the node that has asked for the read is proof enough.
+    pub(crate) async fn read_index(
         &self,
         asker: Option<FollowerVote>,
     ) -> Result<LogIndex, LeaderError> {
-        let Some(asker) = asker else { return self.confirm_leadership().await };
-        let me = self.me;
-        let proven = self.raft.with_raft_state(move |state| read_index(state, me, asker)).await;
-        let Ok(Some(index)) = proven else { return self.confirm_leadership().await };
+        // What is announced later was not acknowledged before the read, and would only delay it.
+        let announced = self.announced();
+        let committed = match self.commit_proven_by(asker.into_iter().collect()).await {
+            Some(committed) => committed,
+            None => tokio::select! {
+                biased;
+                Some(committed) = self.commit_proven_by_votes() => committed,
+                committed = self.commit_proven_by_heartbeats() => committed?,
+            },
+        };
+        Ok(LogIndex(announced.map_or(committed, |announced| announced.max(committed)).index))
+    }
 
+    /// Waits until this leader's replica can serve a linearizable read. `asker` is as in
+    /// [`Self::read_index`].
+    pub(crate) async fn confirm_leadership(
+        &self,
+        asker: Option<FollowerVote>,
+    ) -> Result<(), LeaderError> {
+        let index = self.read_index(asker).await?;
         let applied = timeout(self.confirm_timeout(), self.applied_up_to(index)).await;
-        applied.map_err(|_| LeaderError::NotLeader { leader: None })?;
-        self.check_integrity().await?;
-        Ok(index)
+
+        // The integrity is checked last. A replica that became damaged meanwhile has skipped
+        // entries, although Raft counts them as applied, so its state may be older than the index.
+        let may_serve = applied.is_ok() && self.integrity.may_serve().await;
+        may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
     }
 
     /// Sends the commit index at once, if it is beyond what a follower that wants to read knows as
@@ -80,10 +113,23 @@ impl Group {
         }
     }
 
-    /// Performs a ReadIndex check: waits until a quorum has confirmed this leader and this replica
-    /// has applied the read index. Returns that index. Any replica that has applied it can serve a
-    /// linearizable read.
-    pub(crate) async fn confirm_leadership(&self) -> Result<LogIndex, LeaderError> {
+    async fn commit_proven_by(&self, votes: Vec<FollowerVote>) -> Option<LogId> {
+        votes.first()?;
+        let me = self.me;
+        self.raft.with_raft_state(move |state| proven_commit(state, me, &votes)).await.ok()?
+    }
+
+    async fn commit_proven_by_votes(&self) -> Option<LogId> {
+        let ask = async |follower| {
+            let reply =
+                self.pool.call(follower, GetVote { shard: self.id }, self.confirm_timeout());
+            Some(FollowerVote { follower, vote: reply.await.ok()?? })
+        };
+        let votes = join_all(self.distant_majority()?.into_iter().map(ask)).await;
+        self.commit_proven_by(votes.into_iter().flatten().collect()).await
+    }
+
+    async fn commit_proven_by_heartbeats(&self) -> Result<LogId, LeaderError> {
         let timeout = self.confirm_timeout();
         let read = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
         let confirmed = self.raft.ensure_linearizable(read).await;
@@ -94,35 +140,31 @@ impl Group {
             RaftError::APIError(_) => LeaderError::NotLeader { leader: None },
             RaftError::Fatal(_) => LeaderError::Unknown,
         })?;
-
-        self.check_integrity().await?;
-        Ok(LogIndex(read_log_id.index()))
+        Ok(*read_log_id.log_id())
     }
 
     /// The heartbeat for a read may have to wait for the reply to an earlier one.
     fn confirm_timeout(&self) -> Duration {
         CONFIRM_TIMEOUT + self.liveness.timing.node_timeout() + 4 * self.liveness.round_trip()
     }
-
-    /// Call this only after the read index is applied. A replica that became damaged meanwhile has
-    /// skipped entries, although Raft counts them as applied, so its state may be older than that.
-    async fn check_integrity(&self) -> Result<(), LeaderError> {
-        let may_serve = self.integrity.may_serve().await;
-        may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
-    }
 }
 
-/// Returns the commit index of the leader `me`, if the vote of `asker` proves that it covers every
-/// write from before the read. The module's overview has the argument.
-fn read_index(state: &RaftState<TypeConfig>, me: NodeId, asker: FollowerVote) -> Option<LogIndex> {
+/// Returns the last commit of the leader `me`, if the `votes` prove that no other leader
+/// has committed a later entry before the read. The module's overview has the argument.
+fn proven_commit(
+    state: &RaftState<TypeConfig>,
+    me: NodeId,
+    votes: &[FollowerVote],
+) -> Option<LogId> {
     let vote = state.vote_ref();
     let committed = state.local_committed()?;
     let voter_sets = state.membership_state.effective().membership().get_joint_config();
 
     let is_leader = state.server_state.is_leader();
-    let has_same_vote = asker.vote == *vote;
+    let has_same_vote = votes.iter().all(|follower| follower.vote == *vote);
     let has_own_commit = committed.leader_id == vote.leader_id;
-    let are_quorum = is_quorum(|voter| voter == me || voter == asker.follower, voter_sets);
+    let has_voted = |voter| voter == me || votes.iter().any(|vote| vote.follower == voter);
+    let are_quorum = is_quorum(has_voted, voter_sets);
     let is_proven = is_leader && has_same_vote && has_own_commit && are_quorum;
-    is_proven.then_some(LogIndex(committed.index))
+    is_proven.then_some(*committed)
 }

@@ -87,7 +87,11 @@ impl Group {
         self.note_new_leader(&rpc.vote);
 
         let has_entries = !rpc.entries.is_empty();
+        let leader = rpc.vote;
         let result = self.raft.append_entries(rpc).await.map_err(|error| chain(&error))?;
+        if let Ok(last) = result {
+            self.note_synced(leader, last);
+        }
         if has_entries && result.is_ok() {
             // This leader's log continues ours, so a snapshot that an earlier leader has demanded
             // is no longer needed.

@@ -215,7 +215,7 @@ impl Group {
             return Err(ChangeFailure::NotLeader { leader });
         }
         // A leader that was idle must contact a quorum before it accepts a change.
-        if self.confirm_leadership().await.is_err() {
+        if self.confirm_leadership(None).await.is_err() {
             return Err(ChangeFailure::NotLeader { leader: None });
         }
 

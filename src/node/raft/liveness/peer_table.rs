@@ -111,6 +111,11 @@ impl PeerTable {
         each.max().unwrap_or_default().min(ROUND_TRIP_MAX)
     }
 
+    /// The round trip to `node` without the time in queues, if it is alive.
+    pub(crate) fn distance(&self, node: NodeId) -> Option<Duration> {
+        self.if_alive(node).map(|peer| peer.round_trip.least)
+    }
+
     /// Time without a reply after which `node` counts as lost.
     pub(crate) fn timeout(&self, node: NodeId) -> Duration {
         self.peers.get(&node).map_or(self.timing.node_timeout(), |peer| peer.timeout(self.timing))

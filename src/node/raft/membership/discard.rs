@@ -21,7 +21,7 @@ use crate::{
     group::{raft_group::Group, voters::GroupChange},
     membership::groups::Groups,
     replication::{codec::decode_header, types::Vote},
-    shard::handle::Shard,
+    shard::{handle::Shard, queue::Origin},
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ struct MovedReplica {
 pub(crate) async fn answer(shard: &Shard) -> Result<(Vote, Bytes), String> {
     // Commit an entry first. In an idle shard, the asking node may already have the last entry, and
     // Raft ignores a snapshot that brings nothing new.
-    let written = shard.batcher.submit_all(Vec::new(), Vec::new()).await;
+    let written = shard.batcher.submit_all(Vec::new(), Origin::default()).await;
     written.map_err(|_| format!("the node does not lead shard {} with a quorum", shard.id()))?;
 
     let header = shard.group.store.header().ok_or("the shard has no state yet")?;

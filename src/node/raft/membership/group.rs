@@ -150,7 +150,7 @@ impl MembershipGroup {
     /// the outcome is unknown.
     pub(crate) async fn decide(&self, command: &ClusterCommand) -> Option<ClusterResult> {
         let proposal = match codec::encode(command) {
-            Ok(bytes) => Proposal(bytes),
+            Ok(bytes) => Proposal::from(bytes),
             Err(error) => {
                 tracing::error!(%error, "a change of the membership cannot be encoded");
                 return None;
@@ -159,7 +159,7 @@ impl MembershipGroup {
 
         // openraft accepts a write only if a quorum has answered the leader recently, which may not
         // be so in an idle group. The ReadIndex round makes sure of it.
-        self.group.confirm_leadership().await.ok()?;
+        self.group.confirm_leadership(None).await.ok()?;
         match self.group.propose(proposal).await? {
             EntryResult::Decided(result) => Some(result),
             EntryResult::Outcomes(..) | EntryResult::Nothing => None,

@@ -233,7 +233,7 @@ impl Rebalancer {
         self.next_reconciliation = Instant::now() + RECONCILE_EVERY;
 
         // A deposed leader would ask for stale placements.
-        if membership.group.confirm_leadership().await.is_err() {
+        if membership.group.confirm_leadership(None).await.is_err() {
             return;
         }
 

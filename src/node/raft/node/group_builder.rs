@@ -172,12 +172,12 @@ impl GroupBuilder {
             Arc::clone(&log_clock),
         );
         let (group, raft) = self.group(id, kind, Arc::clone(&log_clock)).await?;
+        group.start_announcing();
 
         let environment = &self.config.environment;
         let blocking = environment.blocking.clone();
         let disk_reads = Arc::new(Semaphore::new(DISK_READS_MAX));
-        let read_ahead =
-            ReadAhead::new(group.store.clone(), blocking.clone(), Arc::clone(&disk_reads));
+        let read_ahead = ReadAhead::new(group.store.clone(), blocking, Arc::clone(&disk_reads));
         let batcher = Batcher::start(Proposer {
             shard: id,
             raft,
@@ -193,7 +193,7 @@ impl GroupBuilder {
             spans: environment.spans.clone(),
         });
 
-        let forwarder = Forwarder::start(id, Arc::clone(&self.pool), blocking);
+        let forwarder = Forwarder::start(Arc::clone(&group));
         let clock = environment.clock.clone();
         let faults = self.faults.clone();
         let backed_up = Mutex::default();

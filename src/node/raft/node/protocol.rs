@@ -10,7 +10,9 @@ use openraft::raft::{TransferLeaderResponse, VoteResponse};
 use crate::{
     cluster::state::ClusterResult,
     group::{
+        early_commit::Announce,
         error::LeaderError,
+        read_index::GetVote,
         voters::{ChangeFailure, ChangeGroup, GetApplied},
     },
     liveness::messages::{Ping, Pong},
@@ -32,12 +34,12 @@ use crate::{
     },
     requests::{
         commands::ForwardWrite,
-        follower_read::{Answer, GetReadIndex, ReadLeader},
+        follower_read::{Answer, GetReadIndex, ReadLeader, ReadVoter},
         local_read::{LocalRead, ReadReplica},
         remote_watch::AwaitChange,
         replica_backup::{OpenBackup, OpenedBackup, PullBackup},
     },
-    shard::forwarder::{ForwardCommands, Outcomes},
+    shard::{forwarder::ForwardCommands, outcomes::Outcomes, shortcut::Redeem},
     status::reports::{GetReport, NodeReport},
     transport::{
         link::KeepAlive,
@@ -103,6 +105,10 @@ requests! {
     25: Data, OpenBackup => OpenedBackup,
     26: Data, GetChecksum => ChecksumReply,
     27: Data, Check => CheckProgress,
+    28: Data, Announce => (),
+    29: Data, Redeem => Option<Outcomes>,
+    30: Data, ReadVoter => Result<Answer, LeaderError>,
+    31: Control, GetVote => Option<Vote>,
 }
 
 impl Node {

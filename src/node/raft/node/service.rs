@@ -17,9 +17,10 @@ use crate::{
     cluster::{identity::Identity, state::MEMBERSHIP_GROUP},
     environment::{Blocking, fault::chain},
     group::{
+        early_commit::Announce,
         error::LeaderError,
         raft_group::Group,
-        read_index::FollowerVote,
+        read_index::{FollowerVote, GetVote},
         voters::{ChangeFailure, ChangeGroup, GetApplied, GroupChange},
     },
     liveness::messages::{Fitness, Leads, Ping, Pong},
@@ -40,14 +41,17 @@ use crate::{
     },
     requests::{
         commands::ForwardWrite,
-        follower_read::{GetReadIndex, ReadLeader},
+        follower_read::{FollowerRead, GetReadIndex, ReadLeader, ReadVoter},
         local_read::{self, ReadReplica},
         remote_watch::{self, AwaitChange},
         replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
     },
     shard::{
-        forwarder::{ForwardCommands, Outcomes},
+        forwarder::ForwardCommands,
         handle::Shard,
+        outcomes::Outcomes,
+        queue::Origin,
+        shortcut::{self, Redeem},
     },
     status::reports::{GetReport, Reporter},
     transport::{
@@ -198,6 +202,9 @@ impl Started {
                 self.group(request.group)?.check_log_progress()?;
                 self.append(request).await
             }),
+            Announce::KIND => request.answer(|announce: Announce| {
+                ready(self.group(announce.shard).map(|group| group.note_announcement(announce)))
+            }),
             RequestVote::KIND => request.answer(move |request: RequestVote| async move {
                 let RequestVote { group, is_pre_vote, rpc } = request;
                 let group = self.group(group)?;
@@ -226,13 +233,27 @@ impl Started {
             // Commands and reads of clients, which the sender passes on.
             ForwardCommands::KIND => request.answer(|request| self.submit(request)),
             ForwardWrite::KIND => request.answer(|request: ForwardWrite| async move {
-                let ForwardWrite { shard, command, version, trace, timeout } = request;
+                let ForwardWrite { shard, command, version, trace, timeout, ticket } = request;
                 let batcher = &self.shard(shard)?.batcher;
                 // The command may need a cluster version that this node has not seen yet.
                 batcher.raise_version(version);
-                let reply = time::timeout(timeout, batcher.submit(*command, trace)).await;
+                let origin = Origin { ticket, ..Origin::traced(trace) };
+                let reply = time::timeout(timeout, batcher.submit(*command, origin)).await;
                 Ok(reply.unwrap_or(Err(LeaderError::Unknown)))
             }),
+            Redeem::KIND => request.answer(|request: Redeem| async move {
+                Ok(shortcut::answer(self.group(request.shard)?, request).await)
+            }),
+            ReadVoter::KIND => request.answer(|request: ReadVoter| async move {
+                let ReadVoter { shard, query, leader, timeout } = request;
+                let read =
+                    FollowerRead { shard: self.shard(shard)?, query: &query, leader, timeout };
+                let reply = time::timeout(timeout, read.run_here()).await;
+                Ok(reply.unwrap_or(Err(LeaderError::Unknown)))
+            }),
+            GetVote::KIND => {
+                request.answer(|GetVote { shard }| async move { Ok(self.group(shard)?.log.vote()) })
+            }
             ReadLeader::KIND => {
                 request.answer(move |ReadLeader { shard, query, vote }| async move {
                     let asker = vote.map(|vote| FollowerVote { follower: from, vote });
@@ -243,7 +264,7 @@ impl Started {
                 let group = &self.shard(request.shard)?.group;
                 let asker = request.vote.map(|vote| FollowerVote { follower: from, vote });
                 group.announce_commits_after(request.committed);
-                Ok(group.confirm_leadership_with(asker).await)
+                Ok(group.read_index(asker).await)
             }),
             ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {
                 let shard = self.shard(shard)?;
@@ -318,12 +339,13 @@ impl Started {
     /// not lead, it does not forward them again: the sender retries.
     async fn submit(
         self: Arc<Self>,
-        ForwardCommands { shard, commands, version, traces, timeout }: ForwardCommands,
+        ForwardCommands { shard, commands, version, traces, timeout, ticket }: ForwardCommands,
     ) -> Result<Result<Outcomes, LeaderError>, String> {
         let shard = self.shard(shard)?;
         shard.batcher.raise_version(version);
 
-        let reply = time::timeout(timeout, shard.batcher.submit_all(commands, traces)).await;
+        let origin = Origin { traces, ticket };
+        let reply = time::timeout(timeout, shard.batcher.submit_all(commands, origin)).await;
         Ok(match reply.unwrap_or(Err(LeaderError::Unknown)) {
             Ok((outcomes, index)) => {
                 Outcomes::encode(outcomes, index, &self.blocking).await.ok_or(LeaderError::Unknown)

@@ -32,6 +32,7 @@ use crate::{
     cluster::state::{self, ClusterState},
     environment::{Blocking, blocking::DedicatedThread, fault::BoxError},
     replication::{
+        claims::{Claimed, Claims},
         codec::{self, StateHeader, encode_header},
         integrity::Integrity,
         log_clock::LogClock,
@@ -65,6 +66,7 @@ pub(crate) struct ApplyThread {
     thread: DedicatedThread,
     /// A copy of [`StateHeader::is_discarded`], for tasks that must not wait for the disk.
     pub(crate) is_discarded: Arc<AtomicBool>,
+    pub(crate) claims: Arc<Claims>,
 }
 
 impl ApplyThread {
@@ -77,6 +79,7 @@ impl ApplyThread {
     ) -> io::Result<Self> {
         let thread = DedicatedThread::start(blocking, format!("apply-{}", store.id()))?;
         let is_discarded = Arc::default();
+        let claims = Arc::default();
         let applier = Applier {
             store,
             integrity,
@@ -87,8 +90,9 @@ impl ApplyThread {
             kind,
             is_meta_noted: false,
             is_discarded: Arc::clone(&is_discarded),
+            claims: Arc::clone(&claims),
         };
-        Ok(Self { applier: Arc::new(Mutex::new(applier)), thread, is_discarded })
+        Ok(Self { applier: Arc::new(Mutex::new(applier)), thread, is_discarded, claims })
     }
 
     /// Runs `work` on the thread, and waits for its result. Returns `None` if `work` finds the
@@ -123,6 +127,7 @@ pub(crate) struct Applier {
     /// Whether [`ShardMetas`] has this shard's metadata.
     is_meta_noted: bool,
     is_discarded: Arc<AtomicBool>,
+    claims: Arc<Claims>,
 }
 
 /// The result of executing an entry, before its changes are committed to the store.
@@ -330,11 +335,11 @@ impl Applier {
         );
 
         let began = Instant::now();
+        let index = LogIndex(entry.log_id.index);
+        let claimed = self.claims.take(entry.log_id);
         let mut effect = match &entry.payload {
             EntryPayload::Blank => Effect::default(),
-            EntryPayload::Normal(proposal) => {
-                self.execute(proposal, LogIndex(entry.log_id.index), awaited)?
-            }
+            EntryPayload::Normal(proposal) => self.execute(proposal, index, awaited, &claimed)?,
             EntryPayload::Membership(membership) => {
                 self.header.membership =
                     StoredMembership::new(Some(entry.log_id), membership.clone());
@@ -366,10 +371,11 @@ impl Applier {
 
         let ended = Instant::now();
         self.metrics.node.apply.record_duration(ended - began);
-        if let EntryResult::Outcomes(_, times) = &mut effect.reply {
-            *times = Some((began, ended));
-        }
         self.notify(&effect.commands, effect.decided)?;
+        if let EntryResult::Outcomes(outcomes, times) = &mut effect.reply {
+            *times = Some((began, ended));
+            claimed.answer(outcomes, index);
+        }
         Ok(effect.reply)
     }
 
@@ -380,13 +386,18 @@ impl Applier {
         proposal: &Proposal,
         index: LogIndex,
         awaited: Option<u64>,
+        claimed: &Claimed,
     ) -> Result<Effect, BoxError> {
         match &self.kind {
             GroupKind::Shard(_, _, clock) => {
-                // Only the replica that replies to the clients needs to build their bundles.
+                // A replica builds only the bundles with which it replies to clients.
                 let is_awaited = awaited == Some(index.0);
                 let batch = entry::decode(&proposal.0)?;
-                let bundle_mode = if is_awaited { BundleMode::Build } else { BundleMode::Skip };
+                let bundle_mode = if is_awaited {
+                    BundleMode::Build
+                } else {
+                    BundleMode::Only(&claimed.commands)
+                };
                 let applied = oncekey_state_machine::apply_next(
                     &Records(&self.store.read()),
                     index,

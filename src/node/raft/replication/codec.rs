@@ -147,7 +147,7 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<Entry, CodecError> {
         EntryHead::Batch(log_id) => {
             return Ok(Entry {
                 log_id: log_id.into(),
-                payload: EntryPayload::Normal(Proposal(rest)),
+                payload: EntryPayload::Normal(Proposal::from(rest)),
             });
         }
         EntryHead::Blank(log_id) => (log_id, EntryPayload::Blank),
@@ -288,7 +288,7 @@ mod tests {
         let payload = prop_oneof![
             Just(EntryPayload::Blank),
             prop::collection::vec(any::<u8>(), 0..300)
-                .prop_map(|batch| EntryPayload::Normal(Proposal(batch.into()))),
+                .prop_map(|batch| EntryPayload::Normal(Proposal(batch.into(), Vec::new()))),
             membership().prop_map(EntryPayload::Membership),
         ];
         (log_id(), payload).prop_map(|(log_id, payload)| Entry { log_id, payload })

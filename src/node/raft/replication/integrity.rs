@@ -5,7 +5,7 @@
 //!
 //! - A replica that is known to be damaged serves nothing. The only exception is a backup that is
 //!   taken without a quorum.
-//! - A leader hands out one-time prekeys only after a majority has confirmed its checksum, and
+//! - A replica hands out one-time prekeys only after a majority has confirmed its checksum, and
 //!   stops when that checksum is disputed.
 //! - Snapshots, splits and backups verify what they copy.
 //! - A replica is repaired only if it has found the damage itself, or a majority agrees on another
@@ -171,7 +171,7 @@ impl Integrity {
         self.last_repair.lock().clone()
     }
 
-    /// Whether a leader may answer from this state. Waits a moment for the first comparison.
+    /// Whether this node may answer from this state. Waits a moment for the first comparison.
     pub(crate) async fn may_serve(&self) -> bool {
         if *self.condition.borrow() == Condition::Unconfirmed {
             let mut conditions = self.condition.subscribe();

@@ -13,9 +13,9 @@
 use std::{
     collections::{BTreeMap, Bound},
     fmt::Debug,
-    io,
+    io, mem,
     ops::{Range, RangeBounds},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -32,7 +32,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
-    sync::oneshot,
+    sync::{mpsc, oneshot},
     task::block_in_place,
 };
 
@@ -42,7 +42,7 @@ use crate::{
     replication::{
         backlog::Backlog,
         codec::{self, CodecError},
-        types::{Entry, LogId, TypeConfig, Vote},
+        types::{Claim, Entry, LogId, Proposal, TypeConfig, Vote},
     },
 };
 
@@ -55,6 +55,9 @@ pub(crate) static READ_MAX_BYTES: Threshold =
 static UNAPPLIED_MAX_BYTES: Threshold =
     Threshold::new("unapplied bytes", 16 << 20).lowered_to(16 << 10);
 
+/// An entry that this node has proposed and synced, and the claims on it.
+pub(crate) type SyncedClaims = (LogId, Vec<Claim>);
+
 /// The Raft log of one group. Clones share it.
 #[derive(Clone)]
 pub(crate) struct LogStore {
@@ -64,6 +67,7 @@ pub(crate) struct LogStore {
     faults: FaultSink,
     /// The votes and appends that wait for the disk.
     pub(crate) writing: Arc<Backlog>,
+    synced_claims: Arc<OnceLock<mpsc::UnboundedSender<SyncedClaims>>>,
 }
 
 /// The vote and the bounds of the log, kept in memory so that reading them needs no I/O.
@@ -102,6 +106,7 @@ impl LogStore {
             positions: Arc::new(Mutex::new(positions)),
             faults,
             writing: Arc::default(),
+            synced_claims: Arc::default(),
         };
 
         // The write-ahead log knows only the index of the last entry. Its full log id is in the
@@ -149,6 +154,14 @@ impl LogStore {
         durable.await?;
         self.positions.lock().last = Some(log_id);
         Ok(())
+    }
+
+    /// Reports each entry with claims when it is on disk, in the order of the log. Only the first
+    /// caller gets them. The batcher limits their number.
+    pub(crate) fn synced_claims(&self) -> mpsc::UnboundedReceiver<SyncedClaims> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.synced_claims.get_or_init(|| sender);
+        receiver
     }
 
     /// The last vote on disk. No other node can know of a later one.
@@ -338,7 +351,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut first = None;
         let mut last = self.last();
         let mut payloads = Vec::new();
-        for entry in entries {
+        let mut claimed = Vec::new();
+        for mut entry in entries {
             debug_assert!(
                 last.is_none_or(|last| last.index + 1 == entry.log_id.index),
                 "entries are appended without a gap"
@@ -348,6 +362,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let bytes =
                 codec::encode_entry(&entry).map_err(|error| self.faults.raise_io(&error))?;
             payloads.push(bytes);
+
+            if let EntryPayload::Normal(Proposal(_, claims)) = &mut entry.payload
+                && !claims.is_empty()
+            {
+                claimed.push((entry.log_id, mem::take(claims)));
+            }
         }
         let Some(first) = first else {
             callback.io_completed(Ok(()));
@@ -355,7 +375,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
 
         // The entries can be read at once. `callback` tells openraft when they are durable.
-        let done = self.done(move |result| callback.io_completed(result));
+        let announcer = Arc::clone(&self.synced_claims);
+        let done = self.done(move |result| {
+            if let Some(announcer) = announcer.get().filter(|_| result.is_ok()) {
+                // Sending fails only if the group has stopped.
+                claimed.into_iter().for_each(|synced| drop(announcer.send(synced)));
+            }
+            callback.io_completed(result);
+        });
         self.wal.append(self.group, first, payloads, done);
         self.positions.lock().last = last;
         Ok(())

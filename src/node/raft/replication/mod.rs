@@ -2,6 +2,7 @@
 
 pub(crate) mod applier;
 pub(crate) mod backlog;
+pub(crate) mod claims;
 pub(crate) mod codec;
 pub(crate) mod comparison;
 pub(crate) mod followers;

@@ -46,7 +46,8 @@ use crate::{
 /// Maximum number of appends to one follower that wait for replies.
 static PIPELINE_MAX: Threshold = Threshold::new("pipelined appends", 32).lowered_to(16);
 /// How long a new commit index may wait for the next entry. No client waits for this delay: a write
-/// is answered from the leader's state, and a follower's read gets the index with a heartbeat.
+/// is answered by the leader or after an announcement, and a follower's read gets the index with a
+/// heartbeat.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Timeout of an append. A full pipeline can take minutes to cross a slow link, and a retry would
 /// only add to the traffic. If the connection breaks or falls silent, the wait ends much sooner.

@@ -119,7 +119,7 @@ mod tests {
         append(vec![blank(7, 6), blank(6, 7)]).unwrap_err();
         append(vec![blank(8, 6)]).unwrap_err();
         append(vec![blank(7, 5)]).unwrap_err();
-        let payload = EntryPayload::Normal(Proposal(vec![1, 255, 255].into()));
+        let payload = EntryPayload::Normal(Proposal(vec![1, 255, 255].into(), Vec::new()));
         append(vec![Entry { log_id: log_id(7, 6), payload }]).unwrap_err();
     }
 
@@ -138,7 +138,7 @@ mod tests {
             let now = oncekey_types::TimestampMs(1);
             let (_, bytes) =
                 entry::Commands::default().encode(now, now, Default::default(), version);
-            let payload = EntryPayload::Normal(Proposal(bytes.into()));
+            let payload = EntryPayload::Normal(Proposal(bytes.into(), Vec::new()));
             append(vec![Entry { log_id: log_id(7, 6), payload }])
         };
         assert_eq!(append_with(ClusterVersion::FIRST), Ok(()));

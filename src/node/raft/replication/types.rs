@@ -1,6 +1,6 @@
 //! Our types for openraft.
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeSet, fmt, ops::Range};
 
 use bytes::Bytes;
 use oncekey_state_machine::outcome::Outcome;
@@ -10,10 +10,41 @@ use tokio::time::Instant;
 
 use crate::cluster::{member::Member, state::ClusterResult};
 
-/// An encoded [`Batch`](oncekey_state_machine::command::Batch), or a command of the membership.
-/// Cheap to clone.
+/// An encoded [`Batch`](oncekey_state_machine::command::Batch), or a command of the membership,
+/// with the claims on its outcomes. These exist only in the memory of the leader that proposes it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal(pub(crate) Bytes);
+#[serde(from = "Bytes", into = "Bytes")]
+pub(crate) struct Proposal(pub(crate) Bytes, pub(crate) Vec<Claim>);
+
+impl From<Bytes> for Proposal {
+    fn from(bytes: Bytes) -> Self {
+        Self(bytes, Vec::new())
+    }
+}
+
+impl From<Proposal> for Bytes {
+    fn from(proposal: Proposal) -> Self {
+        proposal.0
+    }
+}
+
+/// Identifies commands that a node has forwarded together, once. It is random, so that no other
+/// node and no earlier process has used it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Ticket([u8; 16]);
+
+impl Ticket {
+    pub(crate) fn random() -> Self {
+        Self(rand::random())
+    }
+}
+
+/// The positions that the commands with a `ticket` have in their entry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    pub(crate) ticket: Ticket,
+    pub(crate) commands: Range<usize>,
+}
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use oncekey_state_machine::{
     ClusterVersion,
-    codec::entry,
+    codec::{appended, entry},
     command::Command,
     outcome::{Outcome, Refusal},
 };
@@ -28,21 +28,22 @@ use crate::{
     environment::trace::{self, Attribute, Span, SpanKind, TraceContext},
     group::error::LeaderError,
     membership::groups::Groups,
+    replication::types::Ticket,
     requests::{
         error::SubmitError,
         quota,
         routing::{self, LeaderReply, ask_leader},
     },
-    shard::handle::Shard,
+    shard::{handle::Shard, queue::Origin, shortcut},
 };
 
-/// The outcome of a command whose entry is durable on a quorum and applied on the leader.
+/// The outcome of a command whose entry is durable on a quorum, and applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     pub outcome: Outcome,
     pub shard: ShardId,
     pub index: LogIndex,
-    /// The leader that committed it.
+    /// The leader that proposed it.
     pub leader: NodeId,
 }
 
@@ -58,6 +59,9 @@ pub(crate) struct ForwardWrite {
     pub(crate) trace: Option<TraceContext>,
     /// How long the caller waits. The leader does not propose the write later.
     pub(crate) timeout: Duration,
+    /// Set if the sender takes a [`shortcut`].
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) ticket: Option<Ticket>,
 }
 
 /// Submits `command` to the shard that owns `hash`, and follows the user to another shard if a
@@ -133,7 +137,7 @@ pub(crate) async fn submit(
         }
         if leader == groups.me {
             shard.batcher.raise_version(groups.active_version());
-            return shard.batcher.submit(command.clone(), trace::current()).await;
+            return shard.batcher.submit(command.clone(), Origin::traced(trace::current())).await;
         }
         forward(groups, shard, leader, Box::new(command.clone()), timeout).await
     };
@@ -162,9 +166,16 @@ async fn forward(
         // would fail, and a failed call counts as an unknown outcome.
         entry::check_size(&command)?;
 
-        let write = ForwardWrite { shard: shard.id(), command, version, trace, timeout };
+        let send_write = async |ticket| {
+            let write =
+                ForwardWrite { shard: shard.id(), command, version, trace, timeout, ticket };
+            let (outcome, index) = groups.pool.call(leader, write, timeout).await??;
+            Ok((vec![Some(outcome)], index))
+        };
         // Boxed to keep the future of a fetch small.
-        Box::pin(groups.pool.call(leader, write, timeout)).await?
+        let (mut outcomes, index) =
+            Box::pin(shortcut::race(&shard.group, leader, send_write)).await?;
+        Ok((outcomes.pop().flatten().ok_or(LeaderError::Unknown)?, index))
     };
 
     // If the request is not traced, sending is all there is to do.

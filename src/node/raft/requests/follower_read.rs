@@ -5,7 +5,9 @@
 //! If the node has no replica, or its replica lags or is damaged, the leader answers.
 //!
 //! Both requests carry this node's vote. If this node is one of three voters, that proves the
-//! leadership, so a read takes [one round trip](crate::group::read_index#one-round-trip).
+//! leadership, so a read takes [one round trip](crate::group::read_index#one-round-trip). A node
+//! that is no voter has the same proof from a [voter
+//! nearby](crate::group::raft_group::Group::nearby_voter), if there is one.
 
 use std::time::Duration;
 
@@ -31,7 +33,7 @@ pub(crate) struct ReadLeader {
     pub(crate) vote: Option<Vote>,
 }
 
-/// Asks a shard's leader for its [read index](crate::group::raft_group::Group::confirm_leadership).
+/// Asks a shard's leader for its [read index](crate::group::raft_group::Group::read_index).
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetReadIndex {
     pub(crate) shard: ShardId,
@@ -41,16 +43,44 @@ pub(crate) struct GetReadIndex {
     pub(crate) committed: LogIndex,
 }
 
+/// Asks a voter to read linearizably for the sender, which is none.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadVoter {
+    pub(crate) shard: ShardId,
+    pub(crate) query: Query,
+    pub(crate) leader: NodeId,
+    pub(crate) timeout: Duration,
+}
+
 /// One attempt to read from a shard that another node leads.
-pub(super) struct FollowerRead<'a> {
-    pub(super) shard: &'a Shard,
-    pub(super) query: &'a Query,
-    pub(super) leader: NodeId,
-    pub(super) timeout: Duration,
+pub(crate) struct FollowerRead<'a> {
+    pub(crate) shard: &'a Shard,
+    pub(crate) query: &'a Query,
+    pub(crate) leader: NodeId,
+    pub(crate) timeout: Duration,
 }
 
 impl FollowerRead<'_> {
     pub(super) async fn run(self) -> Result<Answer, LeaderError> {
+        match self.read_nearby_voter().await {
+            Some(answer) => Ok(answer),
+            None => self.run_here().await,
+        }
+    }
+
+    /// Returns `None` if no other voter is nearby, or if it fails or takes longer than it should.
+    async fn read_nearby_voter(&self) -> Option<Answer> {
+        let Self { shard, query, leader, .. } = *self;
+        let group = &shard.group;
+        let voter = group.nearby_voter(leader).filter(|voter| *voter != group.me)?;
+
+        let timeout = self.timeout.min(group.liveness.peers().distance(leader)? + HEDGE_AFTER);
+        let request = ReadVoter { shard: shard.id(), query: query.clone(), leader, timeout };
+        group.pool.call(voter, request, timeout).await.ok()?.ok()
+    }
+
+    /// Reads without the help of another follower.
+    pub(crate) async fn run_here(self) -> Result<Answer, LeaderError> {
         // Two queries always go to the leader. `Meta` is polled during a split, which is when
         // followers lag most. `Inspect` needs the current time of the shard's log, which the leader
         // assigns.

@@ -61,7 +61,7 @@ use crate::{
         types::{EntryResult, Proposal, TypeConfig},
     },
     shard::{
-        queue::{self, Gathered, Lane, Receiver, Sender},
+        queue::{self, Caller, Gathered, Lane, Origin, Receiver, Sender},
         read_ahead::ReadAhead,
     },
 };
@@ -117,25 +117,20 @@ impl Batcher {
     pub(crate) fn submit(
         &self,
         command: Command,
-        trace: Option<TraceContext>,
+        origin: Origin,
     ) -> impl Future<Output = Result<(Outcome, LogIndex), LeaderError>> {
         // Not `async`: the future would store `command`, which is large.
-        self.submit_all(vec![command], trace.into_iter().collect()).map(|reply| {
+        self.submit_all(vec![command], origin).map(|reply| {
             let (mut outcomes, index) = reply?;
             Ok((outcomes.pop().ok_or(LeaderError::Unknown)?, index))
         })
     }
 
-    /// Proposes `commands` together in the next entry and waits for their outcomes. `traces` has
-    /// the contexts of those that are traced.
-    pub(crate) async fn submit_all(
-        &self,
-        commands: Vec<Command>,
-        traces: Vec<TraceContext>,
-    ) -> BatchResult {
+    /// Proposes `commands` together in the next entry and waits for their outcomes.
+    pub(crate) async fn submit_all(&self, commands: Vec<Command>, origin: Origin) -> BatchResult {
         let lane = Lane::of(&commands);
         let commands = Commands::new(commands)?;
-        let reply = self.queue.push(commands, lane, traces).ok_or(LeaderError::Overloaded)?;
+        let reply = self.queue.push(commands, lane, origin).ok_or(LeaderError::Overloaded)?;
         reply.await.unwrap_or(Err(LeaderError::Unknown))
     }
 }
@@ -246,7 +241,7 @@ impl Proposer {
             let mut gathered = Gathered::default();
             let upload_room = in_flight.upload_room();
             queue.gather(&mut gathered, upload_room);
-            if gathered.replies.is_empty() {
+            if gathered.callers.is_empty() {
                 tokio::select! {
                     biased;
                     true = queue.receive() => continue,
@@ -269,7 +264,7 @@ impl Proposer {
 
             // The earlier entry may have taken longer than some callers have waited.
             gathered.drop_abandoned();
-            if gathered.replies.is_empty() {
+            if gathered.callers.is_empty() {
                 continue;
             }
 
@@ -299,7 +294,8 @@ impl Proposer {
     /// Proposes the `gathered` commands as one entry, waits until it is applied, and replies to
     /// their callers.
     async fn propose(&self, gathered: Gathered<BatchResult>) {
-        let Gathered { commands, replies, traces, .. } = gathered;
+        let claims = gathered.claims();
+        let Gathered { commands, callers, traces, .. } = gathered;
 
         // The entry carries the time, the limits and the version, so that all replicas apply it in
         // the same way.
@@ -307,7 +303,7 @@ impl Proposer {
         let Some(wall) = self.clock.time() else {
             // A wrong date would expire keys on all replicas. The callers wait for a leader that
             // has the time.
-            for (_, reply) in replies {
+            for Caller { reply, .. } in callers {
                 let _ = reply.send(Err(LeaderError::NotLeader { leader: None }));
             }
             return;
@@ -320,7 +316,7 @@ impl Proposer {
         failpoint::BEFORE_PROPOSE.reach();
         self.read_ahead.start_if_slow(&batch);
         let proposed = Instant::now();
-        let mut result = self.write(bytes).await;
+        let mut result = self.write(Proposal(bytes.into(), claims)).await;
 
         // While the entry was in flight, this replica may have turned out to be damaged, or to
         // differ from the others. Its outcomes might then contain a key that was already handed
@@ -341,12 +337,12 @@ impl Proposer {
 
                 debug_assert_eq!(outcomes.len(), batch.commands.len());
                 let mut outcomes = outcomes.into_iter();
-                for (count, reply) in replies {
+                for Caller { commands: count, reply, .. } in callers {
                     let _ = reply.send(Ok((outcomes.by_ref().take(count).collect(), index)));
                 }
             }
             Err(rejected) => {
-                for (_, reply) in replies {
+                for Caller { reply, .. } in callers {
                     let _ = reply.send(Err(rejected.clone()));
                 }
             }
@@ -398,15 +394,14 @@ impl Proposer {
         }
     }
 
-    /// Writes an encoded `batch` to the Raft log, and waits until this replica has applied it.
-    async fn write(&self, batch: Vec<u8>) -> Result<Written, LeaderError> {
+    /// Writes `proposal` to the Raft log, and waits until this replica has applied it.
+    async fn write(&self, proposal: Proposal) -> Result<Written, LeaderError> {
         // A leader serves only if a majority has confirmed the checksum of its state. A follower
         // skips this check, so that openraft refuses the write at once and names the leader.
         if self.raft.is_leader() && !self.integrity.may_serve().await {
             return Err(LeaderError::NotLeader { leader: None });
         }
 
-        let proposal = Proposal(batch.into());
         match self.raft.client_write(proposal.clone()).await {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
                 if forward.leader_id.is_none() && self.raft.is_leader() =>

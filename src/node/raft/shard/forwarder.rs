@@ -3,11 +3,6 @@
 //! Commands that are ready at the same moment travel to the leader in one frame, and go into the
 //! same log entry. At most [`QUEUED_MAX`] commands of a shard wait for their
 //! outcomes.
-//!
-//! The size of the reply cannot be known in advance: a fetch of a hundred bytes can return half a
-//! megabyte. So the leader measures the outcomes, and leaves out those that do not fit into one
-//! message. For such a command the caller gets [`LeaderError::Unknown`] and retries. Fetches are
-//! idempotent, so the retry returns the same keys.
 
 use std::{
     mem,
@@ -18,35 +13,26 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use oncekey_state_machine::{
     ClusterVersion,
-    codec::{self, entry::Commands},
+    codec::{appended, entry::Commands},
     command::Command,
     outcome::Outcome,
 };
 use oncekey_storage::threshold::Threshold;
-use oncekey_types::{LogIndex, NodeId, ShardId, limits};
+use oncekey_types::{LogIndex, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    environment::{Blocking, trace::TraceContext},
-    group::error::LeaderError,
-    shard::queue::QUEUED_MAX,
-    transport::{pool::PeerPool, wire},
+    environment::trace::TraceContext,
+    group::{error::LeaderError, raft_group::Group},
+    replication::types::Ticket,
+    shard::{queue::QUEUED_MAX, shortcut},
 };
 
 /// Maximum number of commands in a frame.
 static COMMANDS_MAX: Threshold = Threshold::new("forwarded commands", 64).lowered_to(2);
-/// Maximum length of the outcomes in a reply. The rest of the message is for the index and for one
-/// byte per command.
-const OUTCOMES_MAX_BYTES: usize = limits::MESSAGE_MAX_BYTES - 2 * limits::BATCH_COMMANDS_MAX;
-/// A reply with more prekeys than this is encoded on a blocking thread. A full frame of fetches for
-/// users with two devices stays within the limit.
-const INLINE_PREKEYS_MAX: usize = 256;
-/// A reply with more bytes than this is decoded on a blocking thread.
-const INLINE_MAX_BYTES: usize = 256 * 1024;
 
 /// Asks the leader of a shard to propose commands in one entry: fetches, or a step of a split.
 #[derive(Serialize, Deserialize)]
@@ -60,66 +46,9 @@ pub(crate) struct ForwardCommands {
     pub(crate) traces: Vec<TraceContext>,
     /// How long the most patient caller waits. The leader does not propose the commands later.
     pub(crate) timeout: Duration,
-}
-
-/// The reply to [`ForwardCommands`].
-///
-/// The outcomes are encoded separately from the frame, so that a large reply can be encoded and
-/// decoded on blocking threads. On a thread of the async runtime, that work would delay heartbeats.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Outcomes {
-    /// An encoded `Vec<Option<Outcome>>` with one item for each command. An item is `None` if the
-    /// outcome did not fit.
-    outcomes: Bytes,
-    index: LogIndex,
-}
-
-impl Outcomes {
-    /// Like [`Self::new`], but encodes a large reply on a blocking thread. Returns `None` if that
-    /// thread has panicked.
-    pub(crate) async fn encode(
-        outcomes: Vec<Outcome>,
-        index: LogIndex,
-        blocking: &Blocking,
-    ) -> Option<Self> {
-        let prekeys = outcomes.iter().map(|outcome| match outcome {
-            Outcome::Fetched(fetched) => {
-                fetched.bundles.iter().map(|bundle| 1 + bundle.one_time_prekeys.len()).sum()
-            }
-            _ => 0,
-        });
-
-        if prekeys.sum::<usize>() <= INLINE_PREKEYS_MAX {
-            return Some(Self::new(&outcomes, index));
-        }
-        blocking.compute(move || Self::new(&outcomes, index)).await.ok()
-    }
-
-    /// Encodes as many `outcomes` of the log entry `index` as fit into one message.
-    pub(crate) fn new(outcomes: &[Outcome], index: LogIndex) -> Self {
-        let mut room = OUTCOMES_MAX_BYTES;
-        let fit = |outcome| {
-            room = room.checked_sub(codec::size(outcome))?;
-            Some(outcome)
-        };
-        let fitting: Vec<_> = outcomes.iter().map(fit).collect();
-
-        let mut bytes = Vec::with_capacity(OUTCOMES_MAX_BYTES - room + 2 * fitting.len());
-        codec::append(&fitting, &mut bytes);
-        Self { outcomes: bytes.into(), index }
-    }
-
-    async fn decode(
-        self,
-        blocking: &Blocking,
-    ) -> Result<(Vec<Option<Outcome>>, LogIndex), LeaderError> {
-        let Self { outcomes, index } = self;
-        let is_small = outcomes.len() <= INLINE_MAX_BYTES;
-        let decode = move || wire::decode(&outcomes).ok();
-        let decoded =
-            if is_small { decode() } else { blocking.compute(decode).await.ok().flatten() };
-        Ok((decoded.ok_or(LeaderError::Unknown)?, index))
-    }
+    /// Set if the sender takes a [`shortcut`].
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) ticket: Option<Ticket>,
 }
 
 type ForwardResult = Result<(Outcome, LogIndex), LeaderError>;
@@ -144,10 +73,10 @@ struct QueuedCommand {
 }
 
 impl Forwarder {
-    /// Forwards commands of `shard` until the last clone is dropped.
-    pub(crate) fn start(shard: ShardId, pool: Arc<PeerPool>, blocking: Blocking) -> Self {
+    /// Forwards commands of `group` until the last clone is dropped.
+    pub(crate) fn start(group: Arc<Group>) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
-        tokio::spawn(run(shard, pool, blocking, waiting));
+        tokio::spawn(run(group, waiting));
         Self { queue, pending: Arc::default() }
     }
 
@@ -190,12 +119,7 @@ impl Drop for PendingGuard<'_> {
 
 /// Packs the `waiting` commands into frames, and sends each frame in a task of its own. Leaves out
 /// the commands whose callers have stopped waiting.
-async fn run(
-    shard: ShardId,
-    pool: Arc<PeerPool>,
-    blocking: Blocking,
-    mut waiting: mpsc::UnboundedReceiver<QueuedCommand>,
-) {
+async fn run(group: Arc<Group>, mut waiting: mpsc::UnboundedReceiver<QueuedCommand>) {
     // The command that begins the next frame.
     let mut carried = None;
     loop {
@@ -230,8 +154,9 @@ async fn run(
         let timeout = queued.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
         let version = queued.iter().map(|waiting| waiting.version).max().unwrap_or_default();
         let commands = commands.into_vec();
-        let request = ForwardCommands { shard, commands, version, traces, timeout };
-        tokio::spawn(forward(request, leader, Arc::clone(&pool), blocking.clone(), queued));
+        let request =
+            ForwardCommands { shard: group.id, commands, version, traces, timeout, ticket: None };
+        tokio::spawn(forward(request, leader, Arc::clone(&group), queued));
     }
 }
 
@@ -239,15 +164,17 @@ async fn run(
 async fn forward(
     request: ForwardCommands,
     leader: NodeId,
-    pool: Arc<PeerPool>,
-    blocking: Blocking,
+    group: Arc<Group>,
     queued: Vec<QueuedCommand>,
 ) {
     let timeout = request.timeout;
     let callers: Vec<_> = queued.into_iter().map(|waiting| waiting.reply).collect();
 
-    let reply = pool.call(leader, request, timeout).await.unwrap_or_else(|error| Err(error.into()));
-    let reply = async { reply?.decode(&blocking).await }.await;
+    let send = async |ticket| {
+        let request = ForwardCommands { ticket, ..request };
+        group.pool.call(leader, request, timeout).await??.decode(&group.blocking).await
+    };
+    let reply = shortcut::race(&group, leader, send).await;
 
     // Reply to the callers. Sending fails only if a caller has stopped waiting.
     let rejected = match reply {
@@ -263,27 +190,5 @@ async fn forward(
     };
     for caller in callers {
         let _ = caller.send(Err(rejected.clone()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use oncekey_state_machine::outcome::{PublishPart, Published, Superseded};
-    use oncekey_types::TimestampMs;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_reply_has_the_outcomes_that_fit_into_a_message() {
-        let part = PublishPart::OneTimePreKey { pool: usize::MAX, position: usize::MAX };
-        let part = Superseded { part, by: TimestampMs(u64::MAX) };
-        let superseded = vec![part; limits::MESSAGE_MAX_BYTES * 2 / 5 / codec::size(&part)];
-        let large = Outcome::Published(Published { superseded, ..Published::default() });
-        let outcomes = vec![large.clone(), large.clone(), large, Outcome::DeviceRemoved];
-        let reply = Outcomes::new(&outcomes, LogIndex(u64::MAX));
-        assert!(wire::encode(&Ok::<_, String>(Ok::<_, LeaderError>(&reply))).is_ok());
-        let (decoded, _) = reply.decode(&Blocking::Threads).await.unwrap();
-        let included: Vec<_> = decoded.iter().map(Option::is_some).collect();
-        assert_eq!(included, [true, true, false, true]);
     }
 }

@@ -72,7 +72,7 @@ impl Shard {
         query: &Query,
         asker: Option<FollowerVote>,
     ) -> Result<(QueryResult, LogIndex), LeaderError> {
-        self.group.confirm_leadership_with(asker).await?;
+        self.group.confirm_leadership(asker).await?;
         self.query_replica(query).await.ok().flatten().ok_or(LeaderError::Unknown)
     }
 

@@ -3,5 +3,7 @@
 pub(crate) mod batcher;
 pub(crate) mod forwarder;
 pub(crate) mod handle;
-mod queue;
+pub(crate) mod outcomes;
+pub(crate) mod queue;
 pub(crate) mod read_ahead;
+pub(crate) mod shortcut;

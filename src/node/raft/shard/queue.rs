@@ -17,7 +17,10 @@ use tokio::{
     time::Instant,
 };
 
-use crate::environment::trace::TraceContext;
+use crate::{
+    environment::trace::TraceContext,
+    replication::types::{Claim, Ticket},
+};
 
 /// The commands of one shard that may wait on a node. They include those of one forwarded frame.
 pub(super) static QUEUED_MAX: Threshold =
@@ -27,6 +30,20 @@ static QUEUED_MAX_BYTES: Threshold = Threshold::new("queued bytes", 16 * limits:
     .lowered_to(2 * limits::ENTRY_MAX_BYTES);
 /// A command with more encoded bytes than this counts as an upload. Every fetch is smaller.
 const SMALL_MAX_BYTES: usize = 2048;
+
+/// What comes with commands from the request that has brought them.
+#[derive(Default)]
+pub(crate) struct Origin {
+    /// The contexts of the commands that are traced.
+    pub(crate) traces: Vec<TraceContext>,
+    pub(crate) ticket: Option<Ticket>,
+}
+
+impl Origin {
+    pub(crate) fn traced(trace: Option<TraceContext>) -> Self {
+        Self { traces: trace.into_iter().collect(), ticket: None }
+    }
+}
 
 /// Decides with which others some commands wait.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,15 +97,23 @@ struct Waiting<R> {
     is_upload: bool,
     /// The trace contexts of the commands that are traced, each with its time of arrival.
     traces: Vec<(TraceContext, Instant)>,
+    ticket: Option<Ticket>,
     reply: oneshot::Sender<R>,
+}
+
+/// A caller whose commands are in an entry.
+pub(super) struct Caller<R> {
+    pub(super) commands: usize,
+    ticket: Option<Ticket>,
+    pub(super) reply: oneshot::Sender<R>,
 }
 
 /// The commands for one entry.
 pub(super) struct Gathered<R> {
     pub(super) commands: Commands,
     pub(super) upload_bytes: usize,
-    /// The number of commands and the reply channel of each caller, in the order of `commands`.
-    pub(super) replies: Vec<(usize, oneshot::Sender<R>)>,
+    /// In the order of `commands`.
+    pub(super) callers: Vec<Caller<R>>,
     pub(super) traces: Vec<(TraceContext, Instant)>,
 }
 
@@ -97,7 +122,7 @@ impl<R> Default for Gathered<R> {
         Self {
             commands: Commands::default(),
             upload_bytes: 0,
-            replies: Vec::new(),
+            callers: Vec::new(),
             traces: Vec::new(),
         }
     }
@@ -110,12 +135,11 @@ impl<R> Sender<R> {
     }
 
     /// Queues `commands`, and returns the channel for their reply, or `None` if the queue is full.
-    /// `traces` has the contexts of the commands that are traced.
     pub(super) fn push(
         &self,
         commands: Commands,
         lane: Lane,
-        traces: Vec<TraceContext>,
+        Origin { traces, ticket }: Origin,
     ) -> Option<oneshot::Receiver<R>> {
         let is_large = commands.bytes() > SMALL_MAX_BYTES * commands.count();
         let is_upload = is_large || lane == Lane::Uploads;
@@ -135,7 +159,7 @@ impl<R> Sender<R> {
         let (reply, receiver) = oneshot::channel();
         let traces = traces.into_iter().map(|trace| (trace, Instant::now())).collect();
         // If the node is stopping, the caller sees that the reply was dropped.
-        let _ = self.sender.send(Waiting { commands, is_upload, traces, reply });
+        let _ = self.sender.send(Waiting { commands, is_upload, traces, ticket, reply });
         Some(receiver)
     }
 }
@@ -225,16 +249,27 @@ impl<R> Receiver<R> {
 impl<R> Gathered<R> {
     /// Drops the commands whose callers have stopped waiting since they were gathered.
     pub(super) fn drop_abandoned(&mut self) {
-        if !self.replies.iter().any(|(_, reply)| reply.is_closed()) {
+        if !self.callers.iter().any(|caller| caller.reply.is_closed()) {
             return;
         }
 
         let mut commands = mem::take(&mut self.commands).into_vec().into_iter();
-        self.replies.retain(|(count, reply)| {
+        self.callers.retain(|Caller { commands: count, reply, .. }| {
             let own = Commands::new(commands.by_ref().take(*count).collect());
             // They fit, because they did before.
             !reply.is_closed() && own.and_then(|mut own| self.commands.append(&mut own)).is_ok()
         });
+    }
+
+    /// Where the commands of the callers with a ticket are.
+    pub(super) fn claims(&self) -> Vec<Claim> {
+        let mut end = 0;
+        let claims = self.callers.iter().filter_map(|caller| {
+            let start = end;
+            end += caller.commands;
+            Some(Claim { ticket: caller.ticket?, commands: start..end })
+        });
+        claims.collect()
     }
 
     /// Moves the commands of the first caller in `queue` into this entry. Returns false if `queue`
@@ -253,7 +288,7 @@ impl<R> Gathered<R> {
             self.upload_bytes += bytes;
         }
         self.traces.extend(next.traces);
-        self.replies.push((count, next.reply));
+        self.callers.push(Caller { commands: count, ticket: next.ticket, reply: next.reply });
         true
     }
 }
@@ -269,7 +304,7 @@ mod tests {
     fn push(queue: &Sender<()>, keys: u32) -> Option<oneshot::Receiver<()>> {
         let register = PublishKeys::sample(UserId::new("bob").unwrap(), DeviceId(1), 1..=keys);
         let commands = Commands::new(vec![register.into()]).unwrap();
-        queue.push(commands, Lane::BySize, Vec::new())
+        queue.push(commands, Lane::BySize, Origin::default())
     }
 
     #[test]
@@ -300,7 +335,7 @@ mod tests {
         let mut callers = [1, 2, 3, 500, 501, 502].map(|keys| push(&sender, keys));
         let keys = |gathered: &Gathered<()>| {
             let commands = gathered.commands.clone().into_vec();
-            assert_eq!(gathered.replies.len(), commands.len());
+            assert_eq!(gathered.callers.len(), commands.len());
             Vec::from_iter(commands.iter().map(|command| match command {
                 Command::PublishKeys(publish) => publish.pools[0].one_time_prekeys.len(),
                 _ => 0,

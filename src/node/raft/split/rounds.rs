@@ -43,7 +43,7 @@ use crate::{
         window::Window,
     },
     requests::routing,
-    shard::handle::Shard,
+    shard::{handle::Shard, queue::Origin},
     split::{growth::Growth, pipeline},
 };
 
@@ -177,7 +177,7 @@ impl<'a> Mover<'a> {
             // Tell the source how far the target has come, and have it release the next users. From
             // here on, their requests wait.
             let release = Command::Release(Release { adopted, to });
-            let released = self.source.batcher.submit(release, None).await;
+            let released = self.source.batcher.submit(release, Origin::default()).await;
             let (outcome, _) = released
                 .map_err(|error| format!("the source did not commit the release: {error:?}"))?;
             let released = advanced(outcome)?.released();
@@ -241,7 +241,7 @@ impl<'a> Mover<'a> {
         let attempt = move |leader: NodeId, left: Duration| async move {
             loop {
                 let result = if leader == target.group.me {
-                    target.batcher.submit(command(), None).await
+                    target.batcher.submit(command(), Origin::default()).await
                 } else {
                     target.forwarder.submit(leader, Box::new(command()), version, None, left).await
                 };

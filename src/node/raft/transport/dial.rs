@@ -17,7 +17,7 @@ use crate::{
         exclusion::Exclusion,
         identity::{LogProgress, PeerPositions},
     },
-    environment::{Proof, SecuredStream, Stream},
+    environment::{Proof, SecuredStream, Stream, poll::poll_once},
     transport::{
         greetings::GREETING_TIMEOUT,
         link::{CallError, Halves, Link, split, unsplit},
@@ -126,6 +126,15 @@ impl PeerPool {
             .await
             .map_err(|_| CallError::Unreachable("no connection in time".to_owned()))??;
         link.call(request, limit.saturating_sub(started.elapsed())).await
+    }
+
+    /// Sends `request` to `node` if there is a connection, in the order of the calls. It may be
+    /// lost.
+    pub(crate) fn notify<R: Request<Reply = ()>>(&self, node: NodeId, request: R) {
+        if let Some(link) = self.peer(node).open_link() {
+            // The first poll queues the frame, and a reply that nobody waits for is ignored.
+            let _ = poll_once(link.call(request, Duration::MAX));
+        }
     }
 
     /// Sends a request that needs no membership. Returns the id of the node at `address` and its

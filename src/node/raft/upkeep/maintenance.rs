@@ -20,6 +20,7 @@ use crate::{
     },
     membership::groups::Groups,
     replication::{integrity::Integrity, outgoing::SnapshotTransfers},
+    shard::queue::Origin,
     transport::pool::PeerPool,
     upkeep::purge::Purger,
 };
@@ -173,7 +174,7 @@ async fn delete_expired(groups: &Groups) {
     // Failures and timeouts are ignored, because the next round tries again.
     let batches = led.map(|shard| async move {
         if shard.has_expired().await {
-            let _ = shard.batcher.submit_all(Vec::new(), Vec::new()).await;
+            let _ = shard.batcher.submit_all(Vec::new(), Origin::default()).await;
         }
     });
     let _ = timeout(EVERY, join_all(batches)).await;

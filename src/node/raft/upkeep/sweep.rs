@@ -7,8 +7,10 @@ use oncekey_state_machine::{command::Command, outcome::Outcome, sweep::Sweeper};
 use tokio::time::{sleep_until, timeout};
 
 use crate::{
-    environment::fault::BoxError, membership::groups::Groups, replication::records::Records,
-    shard::handle::Shard,
+    environment::fault::BoxError,
+    membership::groups::Groups,
+    replication::records::Records,
+    shard::{handle::Shard, queue::Origin},
 };
 
 /// A sweep flushes its shard's memtable, so it collects the erasures of this period.
@@ -52,7 +54,8 @@ async fn sweep(shard: &Shard) -> Result<(), BoxError> {
         (next, view, sweeper) = group.blocking.run(read).await?;
         let Some(next) = next? else { return Ok(()) };
 
-        let applied = timeout(COMMAND_TIMEOUT, shard.batcher.submit(Command::Sweep(next), None));
+        let applied =
+            timeout(COMMAND_TIMEOUT, shard.batcher.submit(Command::Sweep(next), Origin::default()));
         if !matches!(applied.await, Ok(Ok((Outcome::Swept, _)))) {
             return Ok(());
         }

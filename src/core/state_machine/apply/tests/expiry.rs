@@ -64,7 +64,7 @@ fn is_issued(outcome: &Outcome) -> bool {
 fn count(
     shard: &mut Shard,
     commands: Vec<Command>,
-    mode: BundleMode,
+    mode: BundleMode<'_>,
 ) -> (usize, Vec<Option<Kind>>) {
     let time = TimestampMs(shard.time);
     let batch =
@@ -83,7 +83,7 @@ fn count(
 fn a_pop_writes_one_record_and_reads_three_or_on_a_follower_one_and_a_batch_adds_some() {
     let mut shard = shard(64);
     for (pops_of_batch, mode, reads_of_pop) in
-        [(1, BundleMode::Build, 3), (16, BundleMode::Build, 3), (16, BundleMode::Skip, 1)]
+        [(1, BundleMode::Build, 3), (16, BundleMode::Build, 3), (16, BundleMode::SKIP, 1)]
     {
         let commands = pops(pops_of_batch, &format!("of-{pops_of_batch}-{mode:?}"));
         let (reads, kinds) = count(&mut shard, commands, mode);

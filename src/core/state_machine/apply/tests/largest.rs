@@ -49,7 +49,7 @@ fn kinds() -> Vec<PreKeyKind> {
 
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
-    fn apply(&mut self, commands: Vec<Command>, mode: BundleMode) -> Vec<Outcome> {
+    fn apply(&mut self, commands: Vec<Command>, mode: BundleMode<'_>) -> Vec<Outcome> {
         let Shard { state, idempotency_index, time, policy, version, index } = &mut self.shard;
         let time = TimestampMs(*time);
         let (batch, bytes) =
@@ -258,7 +258,7 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
     }
     // All fetches of an entry share one idempotency record.
     let fetches = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
-    largest.apply(fetches, BundleMode::Skip);
+    largest.apply(fetches, BundleMode::SKIP);
     let device = DeviceId(1);
     let now = UnixSeconds(0);
     for user in [longest_user(), token_user()] {

@@ -50,7 +50,7 @@ impl Replicas {
             apply_within(&self.leader, index, batch, bounds, idempotency_index, BundleMode::Build);
         let rebuilt = &mut IdempotencyIndex::of(&self.follower).unwrap();
         let followed =
-            apply_within(&self.follower, index, batch, bounds, rebuilt, BundleMode::Skip);
+            apply_within(&self.follower, index, batch, bounds, rebuilt, BundleMode::SKIP);
         let applied = applied.unwrap();
         let followed = followed.unwrap();
         assert!(applied.changes == followed.changes, "the replicas write different records");

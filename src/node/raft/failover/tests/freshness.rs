@@ -25,6 +25,16 @@ fn a_replica_is_current_once_it_has_applied_a_read_point() {
 }
 
 #[test]
+fn a_read_point_that_was_lost_in_a_failover_is_not_waited_for() {
+    let mut freshness = Freshness::default();
+    let start = Instant::now();
+    let later = start + Duration::from_secs(1);
+    freshness.note_read_point(read_point(105), start, 100);
+    freshness.note_read_point(read_point(101), later, 101);
+    assert_eq!(freshness.current_at(101), Some(later));
+}
+
+#[test]
 fn a_silent_leader_counts_as_having_a_quorum_for_three_seconds() {
     let mut node = Scenario::follower(N2);
     node.silent.insert(N1);

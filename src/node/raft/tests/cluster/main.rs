@@ -11,6 +11,7 @@ mod catch_up;
 mod cost;
 mod distance;
 mod distant_split;
+mod early_commit;
 mod guard;
 mod half_failures;
 mod integrity;

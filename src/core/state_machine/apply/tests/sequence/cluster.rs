@@ -131,7 +131,7 @@ impl Cluster {
     fn records_after(&self, state: &MemoryState, batch: &Batch) -> Vec<Record> {
         let index = &mut IdempotencyIndex::of(state).unwrap();
         let applied =
-            apply_within(state, LogIndex(1), batch, &self.bounds, index, BundleMode::Skip);
+            apply_within(state, LogIndex(1), batch, &self.bounds, index, BundleMode::SKIP);
         let mut state = state.clone();
         state.commit(applied.unwrap().changes);
 
@@ -140,8 +140,8 @@ impl Cluster {
         records.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
     }
 
-    /// The leader of each shard proposes so many `parts` of its sweep, which it begins if necessary.
-    /// Returns whether a sweep was left unfinished.
+    /// The leader of each shard proposes so many `parts` of its sweep, which it begins if
+    /// necessary. Returns whether a sweep was left unfinished.
     pub(super) fn sweep(&mut self, parts: usize) -> bool {
         for number in 0..self.len() {
             let shard = &mut self.shards[number];
