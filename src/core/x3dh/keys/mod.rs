@@ -26,6 +26,7 @@
 //! * Secret keys are erased when dropped, and are neither `Clone` nor `Debug`.
 
 mod kem;
+mod many_signatures;
 mod public;
 mod secret;
 #[cfg(feature = "interop")]

@@ -207,19 +207,29 @@ impl IdentityPublic {
     ///
     /// [`SignatureInvalid`] if the signature fails the strict rules of the [module](super).
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), SignatureInvalid> {
-        // A Curve25519 key corresponds to two Edwards points, which differ in their sign. libsignal
-        // stores the sign of its point in bit 511 of the signature, which Ed25519 leaves unused.
-        // Other XEdDSA implementations always sign for the positive point, and leave that bit 0.
+        match self.split_sign(signature) {
+            (false, signature) => signature.verify(&self.verifying, message),
+            (true, signature) => signature.verify(&VerifyingKey::from(-self.edwards()), message),
+        }
+    }
+
+    /// Returns whether `signature` is for the negative point of this key, and the plain signature.
+    ///
+    /// A Curve25519 key corresponds to two Edwards points, which differ in their sign. libsignal
+    /// stores the sign of its point in bit 511 of the signature, which Ed25519 leaves unused. Other
+    /// XEdDSA implementations always sign for the positive point, and leave that bit 0.
+    pub(super) fn split_sign(&self, signature: &Signature) -> (bool, Signature) {
         const SIGN_BIT: u8 = 0x80;
         let is_negative = self.kind == IdentityKind::Curve25519 && signature.0[63] & SIGN_BIT != 0;
-        if !is_negative {
-            return signature.verify(&self.verifying, message);
+        let mut plain = *signature;
+        if is_negative {
+            plain.0[63] ^= SIGN_BIT;
         }
+        (is_negative, plain)
+    }
 
-        let mut without_sign = *signature;
-        without_sign.0[63] ^= SIGN_BIT;
-        let negative_key = VerifyingKey::from(-self.verifying.to_edwards());
-        without_sign.verify(&negative_key, message)
+    pub(super) fn edwards(&self) -> EdwardsPoint {
+        self.verifying.to_edwards()
     }
 
     pub(crate) fn dh(&self) -> &DhPublic {

@@ -95,6 +95,26 @@ fn the_server_accepts_exactly_the_native_prekeys_that_a_client_accepts() {
 }
 
 #[test]
+fn many_signatures_are_accepted_up_to_the_first_that_is_refused_alone() {
+    for (case, secret) in cases() {
+        let point = EdwardsPoint::mul_base(&secret);
+        for (kind, public) in [
+            (IdentityKind::Curve25519, point.to_montgomery().to_bytes()),
+            (IdentityKind::Ed25519, point.compress().to_bytes()),
+        ] {
+            let identity = IdentityPublic::from_parts(kind, &public).unwrap();
+            let signed = |case| (&b"key"[..], sign(secret, kind, b"key", case));
+            let mut all = [signed(Case::Valid); 41];
+            for position in [40, 32, 31, 0] {
+                all[position] = signed(case);
+                let expected = if case == Case::Valid { all.len() } else { position };
+                assert_eq!(identity.count_verified(&all), expected, "{kind:?}, {case:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn the_prekeys_of_libsignal_are_verified_by_the_same_rules() {
     for (case, secret) in cases() {
         let public = EdwardsPoint::mul_base(&secret).to_montgomery().to_bytes();

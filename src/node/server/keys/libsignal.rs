@@ -14,7 +14,8 @@ use oncekey_api::{
 use oncekey_state_machine::command::{LastResort, PoolUpload};
 use oncekey_types::{ByteString, PreKeyKind, UnixSeconds, key, plural};
 use oncekey_x3dh::keys::{
-    IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, SignedPreKeyPublic,
+    IdentityKind, IdentityPublic, KemPreKeyPublic, OneTimePreKeyPublic, Signature,
+    SignedPreKeyPublic,
 };
 
 use super::parse::{check_ids, invalid_key, prekey_pointer, signature, valid_key, with_id, within};
@@ -69,12 +70,14 @@ pub(super) fn pool(identity: &IdentityPublic, given: PoolKeys) -> Result<PoolUpl
     }
     check_ids(&given.one_time_prekeys, given.last_resort.as_ref())?;
 
+    let verified =
+        if kind.is_kem() { count_verified(identity, &given.one_time_prekeys) } else { 0 };
     let mut one_time_prekeys = Vec::new();
     for (position, prekey) in given.one_time_prekeys.into_iter().enumerate() {
         let pointer = prekey_pointer(position);
         let prekey = within(&pointer, with_id(prekey))?;
         within(&pointer, one_time_prekey(kind, &prekey))?;
-        if kind.is_kem() {
+        if kind.is_kem() && position >= verified {
             within(&pointer, check_signature(identity, &prekey.key, &prekey.signature))?;
         }
         one_time_prekeys.push(prekey);
@@ -128,6 +131,14 @@ pub(super) fn one_time_prekey(kind: PreKeyKind, given: &key::OneTimePreKey) -> R
 
 fn kem_key(key: &ByteString) -> Result<(), Problem> {
     valid_key("/key", KemPreKeyPublic::from_bytes(bare("/key", key, ML_KEM_1024)?)).map(drop)
+}
+
+/// How many of the `prekeys` come before the first whose signature is malformed or wrong.
+fn count_verified(identity: &IdentityPublic, prekeys: &[PreKey]) -> usize {
+    let signed = prekeys.iter().map_while(|prekey| {
+        Some((&prekey.key.0[..], Signature::from_bytes(prekey.signature.0[..].try_into().ok()?)))
+    });
+    identity.count_verified(&signed.collect::<Vec<_>>())
 }
 
 fn check_signature(
