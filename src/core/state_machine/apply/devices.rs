@@ -179,7 +179,8 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Removes the device that had this id at the command's time. It succeeds even if there is
-    /// none, and leaves a tombstone then too, because an earlier registration may still arrive.
+    /// none. An earlier registration may still arrive, so it then leaves a tombstone too, unless
+    /// the absent device has signed the command itself.
     pub(super) fn remove_device(
         &mut self,
         command: &RemoveDevice,
@@ -190,7 +191,13 @@ impl<S: StateRead> Machine<'_, S> {
 
         self.may_remove(command, &account, stored.as_ref())?;
         let Some(mut record) = stored else {
-            self.add_tombstone(user, device, time.next())?;
+            // The server may have found the key of a device that removes itself in a stale replica.
+            // That key has lost its rights, also to leave the name of an erased user behind.
+            let is_by_former_key = by.token != Token::Operator
+                && by.signer.as_ref().is_some_and(|signer| signer.device == device);
+            if !is_by_former_key || self.is_first_version() {
+                self.add_tombstone(user, device, time.next())?;
+            }
             return Ok(Outcome::DeviceRemoved);
         };
         self.check_removal_time(command, &record)?;

@@ -43,7 +43,7 @@ use crate::{
         tiles::Tiles,
         workers::{PacedWorkers, Workers},
     },
-    auth::{AccessKeys, Authenticator, RequiredAuth},
+    auth::{AccessKeys, Authenticator, RequiredAuth, nearby_deadline},
     config::{Config, Http, Tlog},
     http::{
         query::Consistency,
@@ -71,9 +71,6 @@ pub(crate) const SMALL_REPLY_BYTES: usize = 16 * 1024;
 /// The limit for large request bodies is this size times the maximum number of connections. By
 /// default, a thousand of libsignal's usual uploads can arrive at the same time.
 const BODY_SHARE_BYTES: usize = 32 * 1024;
-
-/// Time for a replica on another node to answer when there is no quorum.
-const NEARBY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An older write has waited in a queue, or comes from a clock that is behind. No call of our
 /// libraries retries for longer.
@@ -315,7 +312,7 @@ impl App {
 
     /// When a read that needs no quorum stops waiting for a replica on another node.
     pub(crate) fn nearby_deadline(&self) -> Instant {
-        Instant::now() + NEARBY_TIMEOUT + self.node.round_trip()
+        nearby_deadline(&self.node)
     }
 
     /// Builds the routing hint of a response: which shard has answered, at which log index, and

@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, ready};
 use oncekey_api::{Code, Problem, header, keys::PublishKeys};
 use oncekey_raft::Node;
 use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
-use oncekey_types::{ByteString, CallerId};
+use oncekey_types::{ByteString, CallerId, InstallationId};
 
 use super::{
     backends::{Backends, has_backend_key},
@@ -17,7 +17,7 @@ use super::{
         ErasePermission, KeysPermission, RemovePermission, ReportPermission,
     },
     tokens::{KeysError, KeysFailure},
-    verifier::Verifier,
+    verifier::{Linearizable, Verifier},
 };
 use crate::{
     config::{Auth, Config, auth::DeviceAuth},
@@ -144,6 +144,28 @@ impl Authenticator {
             }
             Self::Required { backends, .. } => ready(backends.authenticate(head, action)).boxed(),
         }
+    }
+
+    /// Finishes the authentication of a device that reads, and returns its installation. `current`
+    /// is the installation in the linearizable answer to that read, if it has one.
+    ///
+    /// The device may have been authenticated by a stale replica. So unless that had the same
+    /// installation, it is authenticated again by a linearizable read.
+    pub(crate) async fn confirm_device(
+        &self,
+        head: &mut Parts,
+        current: Option<InstallationId>,
+    ) -> Result<Option<InstallationId>, Problem> {
+        let authenticated = |head: &Parts| {
+            let DevicePermission { user, device, registered, .. } = head.extensions.get()?;
+            Some((Action::UseDevice(user.clone(), *device), registered.as_ref()?.installation))
+        };
+        let outdated = authenticated(head).filter(|(_, known)| Some(*known) != current);
+        let Some((action, _)) = outdated else { return Ok(current) };
+
+        head.extensions.insert(Linearizable);
+        self.authenticate(head, action).await?;
+        Ok(authenticated(head).map(|(_, installation)| installation))
     }
 
     /// Finishes the authentication of a publish, and returns what it has proven, or `None` if it is

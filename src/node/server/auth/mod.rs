@@ -11,6 +11,7 @@
 //! | `backends.rs` | the keys of backends, and what they allow |
 //! | `verifier.rs` | which tokens, scopes and signatures each action needs |
 //! | `permission.rs` | the actions, and the permissions that handlers get |
+//! | `registration.rs` | the keys with which a device is registered |
 //! | `tokens/` | the tokens of users (JWT), and the issuer's keys |
 //! | `signature.rs` | the signatures of devices on their requests (RFC 9421) |
 //! | `screening.rs` | who pays for checking a signature that may be forged or replayed |
@@ -20,6 +21,7 @@ mod access_key;
 mod authenticator;
 mod backends;
 mod permission;
+mod registration;
 pub(crate) mod screening;
 pub(crate) mod signature;
 pub(crate) mod tokens;
@@ -32,7 +34,8 @@ pub(crate) use self::{
     permission::{
         Access, AccountPermission, Action, Actor, Authenticated, DevicePermission,
         DiagnosePermission, ErasePermission, KeysPermission, RemovePermission, ReportPermission,
-        StoredRegistration, TokenDevice,
+        TokenDevice,
     },
+    registration::{StoredRegistration, nearby_deadline},
     screening::Screened,
 };

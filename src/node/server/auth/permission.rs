@@ -10,22 +10,16 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
-use oncekey_raft::Node;
-use oncekey_state_machine::{
-    command::{Caller, Credentials, Signer, Token},
-    outcome::DeviceView,
-    query::{Query, QueryResult},
-};
-use oncekey_types::{CallerId, DeviceId, InstallationId, UnixSeconds, UserId, key};
-use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
-use tokio::time::Instant;
+use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
+use oncekey_types::{CallerId, DeviceId, UnixSeconds, UserId};
 
+use super::registration::StoredRegistration;
 use super::signature::{SignedRequest, check_body};
 use super::tokens::claims::TokenIdentity;
 use crate::{
     http::{
         extract::Params,
-        reply::{Rejection, internal, unanswered},
+        reply::{Rejection, internal},
     },
     limits::rate_limit::Budget,
 };
@@ -234,8 +228,9 @@ pub(crate) struct AccountPermission {
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,
-    /// The registration against which the request was authenticated. For a write, it may come from
-    /// a stale replica. It is `None` on a node without authentication.
+    /// The registration against which the request was authenticated, or `None` on a node without
+    /// authentication. It may come from a stale replica, so a handler that only reads must have it
+    /// [confirmed](super::Authenticator::confirm_device).
     pub(crate) registered: Option<StoredRegistration>,
     /// When the request's token expires, if it has a valid one.
     pub(crate) token_expires: Option<UnixSeconds>,
@@ -249,73 +244,6 @@ impl DevicePermission {
             Some(signer) => Credentials { signer: Some(signer), token: Token::Missing },
             None => Credentials { signer: None, token: Token::Device(self.device) },
         }
-    }
-}
-
-/// A device's registration, as it was read from the user's shard for one request.
-#[derive(Clone)]
-pub(crate) struct StoredRegistration {
-    pub(crate) installation: InstallationId,
-    pub(crate) identity: key::IdentityKey,
-    /// None if only tokens authenticate the device.
-    authentication: Option<AuthenticationPublic>,
-}
-
-impl StoredRegistration {
-    /// Reads a device's registration linearizably. A stale replica could still have the key of a
-    /// device that was removed or replaced.
-    pub(crate) async fn read(
-        node: &Node,
-        user: &UserId,
-        device: DeviceId,
-        deadline: Instant,
-    ) -> Result<Option<Self>, Problem> {
-        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        let read = node.query(&query, deadline).await.map_err(|error| unanswered(&error))?;
-        Self::in_answer(&read.answer)
-    }
-
-    /// Reads this node's replica, which takes no round trip. Returns `None` if this node has no
-    /// replica of the user's shard, or the device is not in it.
-    pub(crate) async fn read_local(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
-        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        // A fault can be ignored here: it stops the node, and the linearizable read that follows
-        // reports it.
-        let read = node.query_local(&query).await.ok()??;
-        Self::in_answer(&read.answer).ok()?
-    }
-
-    fn in_answer(answer: &QueryResult) -> Result<Option<Self>, Problem> {
-        let QueryResult::Peek(peeked) = answer else { return Err(internal()) };
-        let stored = peeked.as_ref().and_then(|peeked| peeked.devices.first());
-        // Fails only when the state is damaged: keys are checked before they are stored.
-        stored.map(|stored| Self::of(stored).map_err(|_| internal())).transpose()
-    }
-
-    fn of(stored: &DeviceView) -> Result<Self, KeyError> {
-        Ok(Self {
-            installation: stored.installation,
-            identity: stored.info.identity_key.clone(),
-            authentication: match &stored.authentication_key.0[..] {
-                [] => None,
-                key => Some(AuthenticationPublic::from_stored_bytes(key)?),
-            },
-        })
-    }
-
-    pub(super) fn has_signed(&self, request: &SignedRequest) -> bool {
-        self.authentication.as_ref().is_some_and(|key| request.verify(key))
-    }
-
-    /// Whether the device has no authentication key, so that a token is enough.
-    pub(crate) fn uses_tokens(&self) -> bool {
-        self.authentication.is_none()
-    }
-
-    /// Returns the device and its authentication key, for the credentials of a command. The caller
-    /// must have checked [`has_signed`](Self::has_signed).
-    pub(super) fn signer(&self, device: DeviceId) -> Option<Signer> {
-        self.authentication.map(|key| Signer { device, key: (*key.as_bytes()).into() })
     }
 }
 

@@ -1,11 +1,9 @@
 //! Screening decides which rate limit budget pays for checking a signed request.
 //!
-//! Checking a signature usually costs a linearizable read, because a stale replica may still have
-//! the key of a removed device. (A valid upload is the exception; see
-//! `Verifier::authorize_by_signature`.) That read must be paid for before we know who sent the
-//! request. If we charged the device that the request names, anyone could exhaust the device's
-//! budget with forged or replayed requests. So we first check the signature against the nearest
-//! replica, which is cheap, and good enough to decide who pays:
+//! Checking a signature can cost a linearizable read, which must be paid for before we know who
+//! sent the request. If we charged the device that the request names, anyone could exhaust the
+//! device's budget with forged or replayed requests. So we first check the signature against the
+//! nearest replica, which is cheap, and good enough to decide who pays:
 //!
 //! - **A valid signature that is new** is charged to its device.
 //! - **A signature that this node has seen before** is a replay, and anyone may have sent it. We
@@ -26,7 +24,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use oncekey_api::{Problem, path};
 use oncekey_raft::Node;
 use oncekey_state_machine::query::{Query, QueryResult};
-use oncekey_types::{DeviceId, UserId, limits};
+use oncekey_types::{UserId, limits};
 use oncekey_x3dh::keys::{AuthenticationKeyPair, AuthenticationPublic};
 use quick_cache::sync::Cache;
 use tokio::{
@@ -35,6 +33,7 @@ use tokio::{
 };
 
 use super::{
+    registration::{StoredRegistration, nearby_deadline},
     signature::{SignatureId, SignedRequest},
     tokens::BudgetOwner,
 };
@@ -51,7 +50,6 @@ use crate::{
 pub(super) const UNAUTHENTICATED_READS: UnitRate = UnitRate { per_s: 100, burst: 500 };
 /// Concurrent reads of the nearest replica, which may be on another node. More wait for their turn.
 const READS_MAX: usize = 128;
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The duration of a refused check is rounded up to a multiple of this.
 const REFUSALS_EVERY: Duration = Duration::from_millis(25);
 
@@ -76,7 +74,7 @@ impl NearestReplica {
 
     /// Runs `query` on the nearest replica. Returns `None` if no replica answers in time.
     pub(super) async fn read(&self, query: &Query) -> Option<QueryResult> {
-        let deadline = Instant::now() + READ_TIMEOUT + self.node.round_trip();
+        let deadline = nearby_deadline(&self.node);
         let _turn = timeout_at(deadline, self.reads.acquire()).await.ok()?.ok()?;
         // A fault can be ignored here: it stops the node, and the linearizable read that follows
         // reports it.
@@ -163,7 +161,8 @@ impl Screening {
         let first = match self.seen.get(&signed.id) {
             Some(first) => first,
             None => {
-                let Some((user, device)) = self.signer(signed).await else {
+                let signer = self.signer(signed).await.and(path::device_of_key_id(&signed.key_id));
+                let Some((user, device)) = signer else {
                     self.pay_for_unknown(bearer, client)?;
                     return Ok(None);
                 };
@@ -241,18 +240,18 @@ impl Screening {
         self.all_unauthenticated.spend(1)
     }
 
-    /// Returns the device that has signed the request, if the nearest replica has a key for it that
-    /// verifies the signature.
-    pub(super) async fn signer(&self, signed: &SignedRequest) -> Option<(UserId, DeviceId)> {
+    /// Returns the registration in the nearest replica, if that has a key which verifies the
+    /// signature. All calls for one request share one read.
+    pub(super) async fn signer(&self, signed: &SignedRequest) -> Option<StoredRegistration> {
         let (user, device) = path::device_of_key_id(&signed.key_id)?;
-        let key = self.key(&user, device).await;
-        let is_verified = signed.verify(key.as_ref().unwrap_or(&self.dummy_key));
-        (is_verified && key.is_some()).then_some((user, device))
-    }
+        let read = async || {
+            let answer = self.replica.read(&StoredRegistration::query(&user, device)).await?;
+            StoredRegistration::in_answer(&answer).ok()?
+        };
+        let stored = signed.nearest.get_or_init(read).await.as_ref();
 
-    async fn key(&self, user: &UserId, device: DeviceId) -> Option<AuthenticationPublic> {
-        let query = Query::Peek { user: user.clone(), devices: Some(vec![device]) };
-        let QueryResult::Peek(Some(peeked)) = self.replica.read(&query).await? else { return None };
-        AuthenticationPublic::from_stored_bytes(&peeked.devices.first()?.authentication_key.0).ok()
+        let key = stored.and_then(|stored| stored.authentication.as_ref());
+        let is_verified = signed.verify(key.unwrap_or(&self.dummy_key));
+        stored.filter(|_| is_verified && key.is_some()).cloned()
     }
 }

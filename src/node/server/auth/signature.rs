@@ -25,7 +25,9 @@ use oncekey_types::TimestampMs;
 use oncekey_x3dh::keys::{AuthenticationPublic, Signature};
 use sfv::{BareItem, Dictionary, FieldType as _, InnerList, List, ListEntry, Parser};
 use sha2::{Digest as _, Sha256};
+use tokio::sync::OnceCell;
 
+use super::registration::StoredRegistration;
 use crate::http::extract::single_header;
 
 /// How far the clock of a device may be off. People set clocks by hand.
@@ -51,6 +53,9 @@ pub(crate) struct SignedRequest {
     /// The key that has verified the signature, shared by all clones. Screening and authentication
     /// both verify it, usually with the same key, so this saves the second verification.
     verified_with: Arc<OnceLock<AuthenticationPublic>>,
+    /// What the nearest replica has for the device of `key_id`, shared likewise. That replica may
+    /// be on another node.
+    pub(super) nearest: Arc<OnceCell<Option<StoredRegistration>>>,
 }
 
 /// What a signature is checked against, besides a key.
@@ -113,7 +118,12 @@ impl SignedRequest {
             bases,
             signature,
             verified_with: Arc::default(),
+            nearest: Arc::default(),
         })
+    }
+
+    pub(super) fn is_signed_by(&self, device: &StoredRegistration) -> bool {
+        device.authentication.as_ref().is_some_and(|key| self.verify(key))
     }
 
     /// Whether `key` has signed the request.

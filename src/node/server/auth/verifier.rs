@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use oncekey_api::{Code, Problem, header, path, signature::without_default_port};
 use oncekey_raft::Node;
 use oncekey_state_machine::{
+    ClusterVersion,
     command::{Credentials, Signer, Token},
     outcome::Refusal,
 };
@@ -25,8 +26,9 @@ use super::{
     permission::{
         AccountPermission, Action, Actor, Authenticated, DevicePermission, DiagnosePermission,
         ErasePermission, KeysPermission, PublishProof, RemovePermission, ReportPermission,
-        StoredRegistration, caller_of,
+        caller_of,
     },
+    registration::StoredRegistration,
     screening::{Screened, Screening, delay_refusal},
     signature::{Expected, SignedRequest, wrong_key},
     tokens::{
@@ -47,6 +49,10 @@ use crate::{
         rate_limit::{Budgets, RateLimit, RequestBudgets},
     },
 };
+
+/// Marks a request whose device is authenticated by a linearizable read only.
+#[derive(Clone, Copy)]
+pub(super) struct Linearizable;
 
 pub(crate) struct Verifier {
     pub(super) tokens: TokenVerifier,
@@ -209,9 +215,9 @@ impl Verifier {
             // A device that is about to register has no stored key yet. Its request is accepted on
             // the token alone.
             if owner == user
-                && let Some(stored) = self.read_registration(&user, device).await?
+                && let Some(stored) = self.registration_of(&signed, &user, device).await?
             {
-                if !stored.has_signed(&signed) {
+                if !signed.is_signed_by(&stored) {
                     return Err(wrong_key());
                 }
                 signer = stored.signer(device);
@@ -271,13 +277,10 @@ impl Verifier {
             return Ok(Credentials { signer: Some(Signer { device, key: key.clone() }), token });
         }
 
-        let stored = match self.local_signer(&signed, user, device).await {
-            Some(stored) => stored,
-            None => match self.read_registration(user, device).await? {
-                Some(stored) if stored.has_signed(&signed) => stored,
-                None if new_key.is_none() => return Err(unknown_device(device)),
-                Some(_) | None => return Err(wrong_key()),
-            },
+        let stored = match self.registration_of(&signed, user, device).await? {
+            Some(stored) if signed.is_signed_by(&stored) => stored,
+            None if new_key.is_none() => return Err(unknown_device(device)),
+            Some(_) | None => return Err(wrong_key()),
         };
         Ok(Credentials { signer: stored.signer(device), token })
     }
@@ -292,11 +295,18 @@ impl Verifier {
     ) -> Result<Authenticated, Problem> {
         let Bearer { identity, budget } = self.device_bearer(head, &user, device).await?;
 
-        // Charge the linearizable read now, so that it is paid for even if we refuse the request.
-        // Screening does the same for signed requests.
+        // Charge the read now, so that it is paid for even if we refuse the request. Screening does
+        // the same for signed requests.
         budget.spend(1)?;
-        let stored =
-            self.read_registration(&user, device).await?.ok_or_else(|| unknown_device(device))?;
+        let mut stored = None;
+        if head.extensions.get::<Linearizable>().is_none() {
+            stored = StoredRegistration::read_nearest(&self.node, &user, device).await;
+        }
+        if !stored.as_ref().is_some_and(StoredRegistration::uses_tokens) {
+            stored = self.read_registration(&user, device).await?;
+        }
+
+        let stored = stored.ok_or_else(|| unknown_device(device))?;
         if !stored.uses_tokens() {
             return Err(Refusal::AccountSigns.into());
         }
@@ -397,7 +407,12 @@ impl Verifier {
         if owner != user {
             return Err(wrong_key());
         }
-        let stored = self.verify_signer(head, &signed, &user, signer).await?;
+        // Under the first cluster version, a key that was removed could still leave a tombstone.
+        let stored = if self.node.active_version() == ClusterVersion::FIRST {
+            self.verify_signer(head, &signed, &user, signer).await?
+        } else {
+            self.verify_device(head, &signed, &user, signer).await?
+        };
 
         let bearer = self.bearer_of(head, &user).await;
         let token = bearer.map_or(Token::Missing, |bearer| token_of(&bearer.identity));
@@ -584,12 +599,9 @@ impl Verifier {
         ))
     }
 
-    /// Like [`verify_signer`](Self::verify_signer), but saves a write the round trip.
-    ///
-    /// The command of a write names the key that has signed it, and the state machine refuses a key
-    /// that was replaced. So this node's replica is good enough, even if it is stale. A GET has no
-    /// such second check. We also read linearizably before we refuse a write, because the replica
-    /// may lack the device's new key.
+    /// Like [`verify_signer`](Self::verify_signer), but saves the round trip if the nearest replica
+    /// has the key. It reads linearizably before it refuses, because that replica may lack a new
+    /// key.
     async fn verify_device(
         &self,
         head: &Parts,
@@ -597,22 +609,26 @@ impl Verifier {
         user: &UserId,
         device: DeviceId,
     ) -> Result<StoredRegistration, Problem> {
-        let is_write = !matches!(head.method, Method::GET | Method::HEAD);
-        if is_write && let Some(stored) = self.local_signer(signed, user, device).await {
+        if head.extensions.get::<Linearizable>().is_none()
+            && let Some(stored) = self.screening.signer(signed).await
+        {
             return Ok(stored);
         }
         self.verify_signer(head, signed, user, device).await
     }
 
-    /// Returns the registration of `device` in this node's replica, if it has signed the request.
-    async fn local_signer(
+    /// Returns the registration of the `device` that claims to have `signed`. It is from the
+    /// nearest replica if that verifies the signature, and otherwise from a linearizable read.
+    async fn registration_of(
         &self,
         signed: &SignedRequest,
         user: &UserId,
         device: DeviceId,
-    ) -> Option<StoredRegistration> {
-        let local = StoredRegistration::read_local(&self.node, user, device).await;
-        local.filter(|local| local.has_signed(signed))
+    ) -> Result<Option<StoredRegistration>, Problem> {
+        match self.screening.signer(signed).await {
+            None => self.read_registration(user, device).await,
+            nearest => Ok(nearest),
+        }
     }
 
     /// Verifies that `device` has signed the request, against a linearizable read, and returns its
@@ -626,7 +642,7 @@ impl Verifier {
     ) -> Result<StoredRegistration, Problem> {
         let has_token = self.bearer(head).await.is_ok();
         match self.read_registration(user, device).await? {
-            Some(stored) if stored.has_signed(signed) => Ok(stored),
+            Some(stored) if signed.is_signed_by(&stored) => Ok(stored),
             Some(_) => Err(wrong_key()),
             None if has_token => Err(unknown_device(device)),
             None => {

@@ -16,7 +16,7 @@ use axum::{
     Extension,
     body::{Body, Bytes},
     extract::State,
-    http::header,
+    http::{header, request::Parts},
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
@@ -51,8 +51,9 @@ pub(crate) async fn events(
     Extension(client): Extension<ClientAddress>,
     screened: Option<Extension<Screened>>,
     Extension(permission): Extension<DevicePermission>,
+    mut head: Parts,
 ) -> Result<Response, Rejection> {
-    let DevicePermission { user, device, registered, token_expires } = permission;
+    let DevicePermission { user, device, token_expires, .. } = permission;
     let token_lifetime = token_expires
         .map(|at| TimestampMs(at.0.saturating_mul(1000)).since(app.now()))
         .unwrap_or(STREAM_LIFETIME_MAX);
@@ -67,14 +68,10 @@ pub(crate) async fn events(
         list: Listing::NOTHING,
     };
     let read = app.node.query(&query, app.write_deadline()).await?;
-    let current = match read.answer {
-        QueryResult::Summary(Some(summary)) => summary.installation,
-        QueryResult::Summary(None) => return Err(unknown_device(device).into()),
-        _ => return Err(internal().into()),
-    };
-
-    // If another installation has replaced the one that was authenticated, the stream ends at once.
-    let installation = registered.map_or(current, |registered| registered.installation);
+    let QueryResult::Summary(summary) = read.answer else { return Err(internal().into()) };
+    let current = summary.map(|summary| summary.installation);
+    let installation = app.authenticator.confirm_device(&mut head, current).await?;
+    let installation = installation.ok_or_else(|| unknown_device(device))?;
 
     let screened = screened.map(|Extension(screened)| screened);
     let OpenedStream { permit, closed_another } =

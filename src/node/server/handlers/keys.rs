@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use axum::{
     Extension,
+    body::Bytes,
     extract::{Request, State},
-    http::Uri,
+    http::request::Parts,
 };
 use oncekey_api::{Code, Problem, convert, keys};
 use oncekey_state_machine::{
@@ -13,6 +14,7 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal},
     query::{Query, QueryResult},
 };
+use oncekey_types::key::IdentityKey;
 
 use crate::{
     app::{App, Read},
@@ -44,8 +46,7 @@ pub(crate) async fn publish(
 ) -> Result<Routed<keys::Published>, Rejection> {
     let (head, body) = request.into_parts();
     let json = buffered(body).await?;
-    let bytes = json.len();
-    let body: keys::PublishKeys = app.json.run(bytes, move || parse_json(&json)).await?;
+    let body = parse(&app, &json).await?;
 
     let user = permission.user.clone();
     let device = permission.device;
@@ -53,8 +54,8 @@ pub(crate) async fn publish(
     app.check_write_time(body.time, signed_by.as_ref())?;
 
     let author = Author { user, device, signed_by };
-    let attempt = async { commit(&app, check(&app, &budgets, author, body, bytes).await?).await };
-    let Routed(route, outcome) = attempt.await.map_err(explain)?;
+    let publish = Publish { app: &app, budgets: &budgets, author, json };
+    let Routed(route, outcome) = publish.run(body).await.map_err(explain)?;
     let Outcome::Published(published) = outcome else { return Err(internal().into()) };
 
     if !published.superseded.is_empty() {
@@ -63,44 +64,96 @@ pub(crate) async fn publish(
     Ok(Routed(route, convert::published(&published, app.low_watermark)))
 }
 
-/// Charges and checks the keys of a publish, and returns its command. `bytes` is the length of its
-/// JSON.
-async fn check(
-    app: &App,
-    budgets: &RequestBudgets,
+async fn parse(app: &App, json: &Bytes) -> Result<keys::PublishKeys, Problem> {
+    let json = json.clone();
+    app.json.run(json.len(), move || parse_json(&json)).await
+}
+
+/// An authenticated publish.
+struct Publish<'a> {
+    app: &'a App,
+    budgets: &'a RequestBudgets,
     author: Author,
-    mut body: keys::PublishKeys,
-    bytes: usize,
-) -> Result<PublishKeys, Problem> {
-    let (mode, identity_key) = match body.identity_key.take() {
-        Some(key) if body.replace_identity_key => (PublishMode::ReplaceIdentity, key),
-        Some(key) => (PublishMode::Register, key),
-        None => {
-            // Without an identity key in the body, the keys are checked against the stored one.
-            let deadline = app.write_deadline();
-            let read = StoredRegistration::read(&app.node, &author.user, author.device, deadline);
-            let stored = read.await?.ok_or_else(|| unknown_device(author.device))?;
+    json: Bytes,
+}
 
-            // The state machine refuses this too, but the keys must not be checked first.
-            if author.signed_by.is_none() && !stored.uses_tokens() {
-                return Err(Refusal::AccountSigns.into());
-            }
-            (PublishMode::Update, stored.identity)
-        }
-    };
-
-    let work = Work::of(&body);
-    if work.cost > COST_MAX {
-        let detail = "these KeyPackages take too long to verify; send at most 100 in each request";
-        return Err(Problem::with(Code::LimitExceeded, detail, at("/pools")));
+impl Publish<'_> {
+    /// Checks and commits the parsed `body`.
+    async fn run(&self, mut body: keys::PublishKeys) -> Result<Routed<Outcome>, Problem> {
+        let Some(identity_key) = body.identity_key.take() else { return self.refill(body).await };
+        let mode = match body.replace_identity_key {
+            true => PublishMode::ReplaceIdentity,
+            false => PublishMode::Register,
+        };
+        commit(self.app, self.check(mode, identity_key, body).await?).await
     }
-    budgets.overdraw(work.cost)?;
 
-    // `verify` decides by the number of bytes whether to use a worker thread. A small body can have
-    // slow signatures, so we convert their cost to bytes and pass the larger number.
-    let now = app.now().to_seconds();
-    let check = move || publish::command(author, mode, identity_key, body, now);
-    app.verify(bytes.max(work.cost * BODY_UNIT_BYTES), work.signatures, check).await
+    /// Checks a `body` without an identity key against the stored one, and commits it.
+    ///
+    /// The command names that key, and the state machine refuses any but the current one. So the
+    /// nearest replica is good enough, until a refusal might be due to its being stale.
+    async fn refill(&self, mut body: keys::PublishKeys) -> Result<Routed<Outcome>, Problem> {
+        let Self { app, author: Author { user, device, .. }, .. } = self;
+        let nearest = StoredRegistration::read_nearest(&app.node, user, *device).await;
+
+        let mut refused = None;
+        if let Some(nearest) = nearest {
+            let problem = match self.check_refill(&nearest, body).await {
+                Ok(command) => match commit(app, command).await {
+                    Err(problem) if problem.code == Code::IdentityKeyChanged => problem,
+                    result => return result,
+                },
+                Err(problem) if problem.code.is_retryable() => return Err(problem),
+                Err(problem) => problem,
+            };
+            refused = Some((nearest.installation, problem));
+            body = parse(app, &self.json).await?;
+        }
+
+        let stored =
+            StoredRegistration::read(&app.node, user, *device, app.write_deadline()).await?;
+        let stored = stored.ok_or_else(|| unknown_device(*device))?;
+        match refused {
+            Some((installation, problem)) if installation == stored.installation => Err(problem),
+            _ => commit(app, self.check_refill(&stored, body).await?).await,
+        }
+    }
+
+    async fn check_refill(
+        &self,
+        stored: &StoredRegistration,
+        body: keys::PublishKeys,
+    ) -> Result<PublishKeys, Problem> {
+        // The state machine refuses this too, but the keys must not be checked first.
+        if self.author.signed_by.is_none() && !stored.uses_tokens() {
+            return Err(Refusal::AccountSigns.into());
+        }
+        self.check(PublishMode::Update, stored.identity.clone(), body).await
+    }
+
+    /// Charges and checks the keys in `body`, and returns their command.
+    async fn check(
+        &self,
+        mode: PublishMode,
+        identity_key: IdentityKey,
+        body: keys::PublishKeys,
+    ) -> Result<PublishKeys, Problem> {
+        let work = Work::of(&body);
+        if work.cost > COST_MAX {
+            let detail =
+                "these KeyPackages take too long to verify; send at most 100 in each request";
+            return Err(Problem::with(Code::LimitExceeded, detail, at("/pools")));
+        }
+        self.budgets.overdraw(work.cost)?;
+
+        // `verify` decides by the number of bytes whether to use a worker thread. A small body can
+        // have slow signatures, so we convert their cost to bytes and pass the larger number.
+        let bytes = self.json.len().max(work.cost * BODY_UNIT_BYTES);
+        let now = self.app.now().to_seconds();
+        let author = self.author.clone();
+        let check = move || publish::command(author, mode, identity_key, body, now);
+        self.app.verify(bytes, work.signatures, check).await
+    }
 }
 
 /// Commits a publish.
@@ -146,23 +199,25 @@ fn explain(mut problem: Problem) -> Problem {
 pub(crate) async fn count(
     State(app): Shared,
     Extension(KeysPermission { user, device, is_by_device, .. }): Extension<KeysPermission>,
-    uri: Uri,
+    mut head: Parts,
 ) -> Result<Routed<keys::KeyCounts>, Rejection> {
     // The time says which KeyPackages have expired.
     let now = app.time()?;
-    let consistency = Consistency::of(&uri);
+    let consistency = Consistency::of(&head.uri);
     let deadline = match consistency {
         Consistency::Linearizable => app.write_deadline(),
         Consistency::AllowStale => app.fetch_deadline(),
     };
 
-    let list = listing(&uri)?;
+    let list = listing(&head.uri)?;
     let query = Query::Summary { user, device, now: now.to_seconds(), list };
     let finds = |answer: &QueryResult| matches!(answer, QueryResult::Summary(Some(_)));
     let Read { route, answer, as_of } =
         app.read_or_stale(&query, consistency, deadline, finds).await?;
 
     let QueryResult::Summary(summary) = answer else { return Err(internal().into()) };
+    let current = summary.as_ref().filter(|_| as_of.is_none()).map(|summary| summary.installation);
+    app.authenticator.confirm_device(&mut head, current).await?;
     let mut summary = summary.ok_or_else(|| unknown_device(device))?;
 
     // If the device signs, a token or a backend key shows neither the ids of its keys nor a pending

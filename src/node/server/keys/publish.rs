@@ -26,6 +26,7 @@ use super::{
 use crate::http::reply::{at, over_limit};
 
 /// The device that a publish is for.
+#[derive(Clone)]
 pub(crate) struct Author {
     pub(crate) user: UserId,
     pub(crate) device: DeviceId,

@@ -33,7 +33,7 @@ use crate::{
     http::{
         self,
         query::Consistency,
-        reply::{Rejection, internal, unanswered},
+        reply::{Rejection, Routed, internal},
     },
 };
 
@@ -61,12 +61,15 @@ pub(crate) async fn diagnosis(
 /// Fails if the name has never had a user. An erased name passes, so that an erasure can be
 /// repeated.
 pub(super) async fn check_has_had_user(app: &App, user: &UserId) -> Result<(), Problem> {
-    let read = app.node.query(&query(app, user, None)?, app.write_deadline()).await;
-    let inspection = inspection_in(read.map_err(|error| unanswered(&error))?.answer)?;
-    if inspection.account.is_none() && !inspection.was_erased {
-        return Err(unknown_user(&inspection));
+    let query = query(app, user, None)?;
+    let has_had_user = |answer: &QueryResult| matches!(answer, QueryResult::Inspection(name) if name.account.is_some() || name.was_erased);
+
+    // A stale replica is good enough for a yes, which saves the erasure a round trip.
+    if app.read_stale(&query, has_had_user).await?.is_some() {
+        return Ok(());
     }
-    Ok(())
+    let Routed(_, answer) = app.read(&query).await?;
+    if has_had_user(&answer) { Ok(()) } else { Err(unknown_user(&inspection_in(answer)?)) }
 }
 
 /// Collects the facts about `user`, and adds the findings. With a `sender`, the facts include that

@@ -27,6 +27,7 @@ mod protocol_page;
 mod proxies;
 mod publish;
 mod rights;
+mod round_trips;
 mod scopes;
 mod signatures;
 mod support;

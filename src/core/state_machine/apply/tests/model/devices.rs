@@ -289,10 +289,14 @@ impl User {
     ) -> Result<Outcome, Refusal> {
         let RemoveDevice { device: id, time, ref by, .. } = *command;
         self.may_remove(command)?;
-        self.add_ending(id, time.next());
+        let is_by_itself = by.signer.as_ref().is_some_and(|signer| signer.device == id);
+        let is_by_former_key =
+            is_by_itself && by.token != Token::Operator && !self.devices.contains_key(&id);
+        if !is_by_former_key || context.is_first_version {
+            self.add_ending(id, time.next());
+        }
         let Some(device) = self.devices.get(&id) else { return Ok(Outcome::DeviceRemoved) };
 
-        let is_by_itself = by.signer.as_ref().is_some_and(|signer| signer.device == id);
         let (_, first) = device.first;
         let registered = device.registered();
         let earliest = if self.signs == Some(true) && !is_by_itself { first } else { registered };

@@ -1,5 +1,6 @@
 //! A node, devices with real keys, and an HTTP client that can send anything.
 
+pub(crate) mod continents;
 pub(crate) mod credentials;
 pub(crate) mod device;
 pub(crate) mod http;
