@@ -73,6 +73,8 @@ pub struct Host {
     pub enter: Vec<String>,
     pub data_dir: PathBuf,
     pub environment: Vec<(String, String)>,
+    /// The program of this node, if it differs from that of the cluster.
+    pub program: Option<PathBuf>,
 }
 
 /// Where a node listens.

@@ -62,15 +62,18 @@ pub const STALE_LEADER: &str = "stale_leader";
 /// The event that a leader is replaced while a learner, or one of five voters, still follows it.
 /// Too few runs have such a cluster for a search to require it.
 pub const STALE_MINORITY: &str = "stale_minority";
+/// The event that only a leader and one follower store new entries.
+pub const NARROW_QUORUM: &str = "narrow_quorum";
 
 /// Events of a history that must have happened in some run.
-const EVENTS: [&str; 31] = [
+const EVENTS: [&str; 32] = [
     SPLIT,
     NODE_ADDED,
     DIED_IN_TRANSIT,
     DIED_WITHOUT_STATE,
     RELAPSE,
     STALE_LEADER,
+    NARROW_QUORUM,
     PROMISE_CHECKED,
     OUTAGE_REPORTED,
     "cannot_dial",

@@ -80,6 +80,7 @@ impl Damage {
             | Kind::StateFault
             | Kind::Replacement
             | Kind::StaleLeader
+            | Kind::NarrowQuorum
             | Kind::ConnectionsHang => return None,
         })
     }

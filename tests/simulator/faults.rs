@@ -20,6 +20,7 @@ use crate::{
     clock::TICK,
     corruption::StateFault,
     damage::{Damage, IN_RESERVE_BYTES},
+    narrow_quorum::NarrowQuorum,
     network::{Host, LinkFault},
     plan::{self, Kind, Plan},
     splits::Splits,
@@ -44,8 +45,8 @@ const LOSS_EVERY_MS: RangeInclusive<u64> = 8_000..=14_000;
 const LOSS_AFTER_MS: RangeInclusive<u64> = 20..=200;
 /// How long it is down then: shortly, so that the others are not far ahead of its log.
 const LOSS_DOWN_MS: RangeInclusive<u64> = 20..=150;
-/// Time until a leader is kept stale, and until one is again.
-const STALE_LEADER_EVERY_MS: RangeInclusive<u64> = 4_000..=12_000;
+/// Time until a fault is aimed at the leader of a user, and until one is again.
+const AIMED_EVERY_MS: RangeInclusive<u64> = 4_000..=12_000;
 /// How long no other fault begins before that, so that the shard can elect a new leader in time.
 const CALM: Duration = Duration::from_secs(1);
 /// Time until the state of a node becomes wrong, and until that of one does again.
@@ -117,8 +118,23 @@ pub(crate) struct Faults {
     splits: Splits,
     /// When the next fault is aimed at a split.
     next_strike: Option<Duration>,
-    next_stale_leader: Duration,
-    stale_leader: Option<StaleLeader>,
+    next_aimed: Duration,
+    aimed: Option<Aimed>,
+}
+
+/// A fault of several steps, which is aimed at the leader of one user.
+enum Aimed {
+    StaleLeader(StaleLeader),
+    NarrowQuorum(NarrowQuorum),
+}
+
+impl Aimed {
+    fn end(self, world: &World) {
+        match self {
+            Self::StaleLeader(fault) => fault.end(world),
+            Self::NarrowQuorum(fault) => fault.end(world),
+        }
+    }
 }
 
 impl Faults {
@@ -136,8 +152,8 @@ impl Faults {
             next_state_fault: within(STATE_FAULT_EVERY_MS),
             next_kill: within(0..=plan.kill_every_max_ms),
             next_fault: within(0..=plan.fault_every_max_ms),
-            next_stale_leader: within(STALE_LEADER_EVERY_MS),
-            stale_leader: None,
+            next_aimed: within(AIMED_EVERY_MS),
+            aimed: None,
             next_replacement: now + plan.safety.mul_f64(rng.random_range(0.1..0.9)),
             next_growth: now + plan.safety.mul_f64(rng.random_range(0.0..0.4)),
             splits: world.splits,
@@ -156,8 +172,8 @@ impl Faults {
         self.follow_split(world, now);
         self.follow_deletion(world);
         self.follow_return(world, now);
-        if self.plan.has(Kind::StaleLeader) {
-            self.keep_leaders_stale(world, now);
+        if self.plan.has(Kind::StaleLeader) || self.plan.has(Kind::NarrowQuorum) {
+            self.aim_at_leaders(world, now);
         }
         if now >= self.next_kill && self.kill_a_leader(world) {
             self.next_kill = now + self.draw_ms(300..=self.plan.kill_every_max_ms);
@@ -215,8 +231,8 @@ impl Faults {
 
     pub(crate) fn end(&mut self, world: &mut World) {
         self.repair(world, Duration::MAX);
-        if let Some(stale) = self.stale_leader.take() {
-            stale.end(world);
+        if let Some(aimed) = self.aimed.take() {
+            aimed.end(world);
         }
         world.restart_all();
         world.event("heal", None, "everything");
@@ -266,21 +282,28 @@ impl Faults {
         }
     }
 
-    /// Starts, advances and ends the stale-leader fault. Kills and most other faults wait
-    /// meanwhile.
-    fn keep_leaders_stale(&mut self, world: &World, now: Duration) {
-        if let Some(over) = self.stale_leader.take_if(|stale| !stale.step(world)) {
+    /// Starts, advances and ends an [`Aimed`] fault. Kills and most other faults wait meanwhile.
+    fn aim_at_leaders(&mut self, world: &mut World, now: Duration) {
+        let is_over = |aimed: &mut Aimed| match aimed {
+            Aimed::StaleLeader(fault) => !fault.step(world),
+            Aimed::NarrowQuorum(fault) => !fault.step(world, self.rng.random()),
+        };
+        if let Some(over) = self.aimed.take_if(is_over) {
             over.end(world);
         }
 
-        if self.stale_leader.is_none() && now >= self.next_stale_leader {
-            self.next_stale_leader = now + self.draw_ms(STALE_LEADER_EVERY_MS);
+        if self.aimed.is_none() && now >= self.next_aimed {
+            self.next_aimed = now + self.draw_ms(AIMED_EVERY_MS);
+            let kind = self.draw_kind(&[(Kind::StaleLeader, 1), (Kind::NarrowQuorum, 1)]);
             let user = world.shared.read_users.lock().choose(&mut self.rng).cloned();
-            self.stale_leader =
-                user.and_then(|user| StaleLeader::begin(world, user, &mut self.rng));
+            let rng = &mut self.rng;
+            self.aimed = user.and_then(|user| match kind? {
+                Kind::StaleLeader => StaleLeader::begin(world, user, rng).map(Aimed::StaleLeader),
+                _ => NarrowQuorum::begin(world, user, rng).map(Aimed::NarrowQuorum),
+            });
         }
 
-        if self.stale_leader.is_some() || now + CALM >= self.next_stale_leader {
+        if self.aimed.is_some() || now + CALM >= self.next_aimed {
             self.next_kill = self.next_kill.max(now + TICK);
             self.next_fault = self.next_fault.max(now + TICK);
         }

@@ -13,6 +13,7 @@ mod keys;
 mod lasting;
 mod log;
 mod loss;
+mod narrow_quorum;
 mod network;
 mod node;
 mod plan;

@@ -101,10 +101,11 @@ pub(crate) enum Kind {
     StateFault,
     LargePacketsLost,
     StaleLeader,
+    NarrowQuorum,
 }
 
 impl Kind {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Kill,
         Self::PowerCut,
         Self::DiskStops,
@@ -127,6 +128,7 @@ impl Kind {
         Self::StateFault,
         Self::LargePacketsLost,
         Self::StaleLeader,
+        Self::NarrowQuorum,
     ];
 
     fn bit(self) -> u32 {
@@ -153,6 +155,7 @@ impl Plan {
             Kind::StateFault => self::rng(seed, "state faults").random_ratio(2, 3),
             Kind::LargePacketsLost => self::rng(seed, "large packets").random_ratio(2, 3),
             Kind::StaleLeader => self::rng(seed, "stale leaders").random_ratio(1, 2),
+            Kind::NarrowQuorum => self::rng(seed, "narrow quorums").random_ratio(1, 2),
             _ => rng.random_ratio(2, 3),
         });
         let mut plan = Self {

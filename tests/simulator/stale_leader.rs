@@ -1,6 +1,6 @@
 //! Keeps a leader from learning that it was replaced, while a follower still sends it reads.
 //!
-//! A follower's vote may confirm its leader for a read (see `leadership.rs` in the Raft crate). A
+//! A follower's vote may confirm its leader for a read (see `read_index.rs` in the Raft crate). A
 //! mistake there shows only if a new leader has acknowledged a write, and a follower asks the old
 //! one afterwards. Faults at random times hardly ever get that far, so there are two on purpose:
 //!

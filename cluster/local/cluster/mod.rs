@@ -347,9 +347,13 @@ impl<R: NodeRecorder> Cluster<R> {
         fs::write(&config, self.plan.config(id, &data_dir, &settings)?)
             .with_context(|| format!("cannot write {}", config.display()))?;
 
+        let own_program = match &home {
+            Home::Host(host) => host.program.clone(),
+            Home::Ports(_) => None,
+        };
         let launch = Launch {
             enter,
-            program: self.program.clone(),
+            program: own_program.unwrap_or_else(|| self.program.clone()),
             config,
             log: dir.join("node.log"),
             environment,

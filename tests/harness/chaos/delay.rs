@@ -1,10 +1,11 @@
-//! Holds back packets in queue 0 of a namespace, each for a random time, so they are also
+//! Holds back packets in a queue of a namespace, each for a random time, so they may also be
 //! reordered. A rule of iptables sends packets there.
 
 use std::{
     collections::BTreeMap,
     fs::File,
     io,
+    ops::RangeInclusive,
     os::fd::AsFd as _,
     sync::{
         Arc,
@@ -33,16 +34,22 @@ pub(super) struct Delay {
 }
 
 impl Delay {
-    /// Begins to hold back what comes into queue 0 of `namespace`.
-    pub(super) fn start(namespace: String, longest: Duration, seed: u64) -> Result<Self> {
+    /// Begins to hold back what comes into the queue `number` of `namespace`, for one of these
+    /// `times`.
+    pub(super) fn start(
+        namespace: String,
+        number: u16,
+        times: RangeInclusive<Duration>,
+        seed: u64,
+    ) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = mpsc::sync_channel(1);
         let stopped = Arc::clone(&stop);
         let thread = thread::Builder::new().name("delay".to_owned()).spawn(move || {
-            match open(&namespace) {
+            match open(&namespace, number) {
                 Ok(queue) => {
                     let _ = ready.send(Ok(()));
-                    hold(queue, longest, SmallRng::seed_from_u64(seed), &stopped);
+                    hold(queue, &times, SmallRng::seed_from_u64(seed), &stopped);
                 }
                 Err(error) => drop(ready.send(Err(error))),
             }
@@ -63,24 +70,24 @@ impl Drop for Delay {
 }
 
 /// Moves this thread, which must not be used for anything else, into `namespace`.
-fn open(namespace: &str) -> io::Result<Queue> {
+fn open(namespace: &str, number: u16) -> io::Result<Queue> {
     let file = File::open(namespace)?;
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
     let mut queue = Queue::open()?;
-    queue.bind(0)?;
-    queue.set_queue_max_len(0, WAITING_MAX)?;
+    queue.bind(number)?;
+    queue.set_queue_max_len(number, WAITING_MAX)?;
     queue.set_nonblocking(true);
     Ok(queue)
 }
 
-fn hold(mut queue: Queue, longest: Duration, mut rng: SmallRng, stop: &AtomicBool) {
+fn hold(mut queue: Queue, times: &RangeInclusive<Duration>, mut rng: SmallRng, stop: &AtomicBool) {
     let mut held: BTreeMap<(Instant, u64), Message> = BTreeMap::new();
     let mut number = 0;
     loop {
         let is_stopped = stop.load(Ordering::Relaxed);
         while let Ok(packet) = queue.recv() {
             number += 1;
-            held.insert((Instant::now() + longest.mul_f64(rng.random()), number), packet);
+            held.insert((Instant::now() + rng.random_range(times.clone()), number), packet);
         }
         let now = Instant::now();
         while let Some(first) = held.first_entry()

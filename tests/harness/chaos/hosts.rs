@@ -22,6 +22,8 @@ pub(super) struct Hosts {
     pub(super) network: Network,
     /// None when clocks cannot be moved.
     pub(super) clocks: Option<Clocks>,
+    /// The hosts that run another program than the rest.
+    pub(super) programs: BTreeMap<HostId, PathBuf>,
     dir: PathBuf,
     disks: BTreeMap<HostId, Disk>,
     nodes: BTreeMap<NodeId, HostId>,
@@ -33,7 +35,14 @@ impl Hosts {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = fs::canonicalize(dir)?;
         let (network, clocks) = (Network::build(count)?, Clocks::find(&dir));
-        Ok(Self { network, clocks, dir, disks: BTreeMap::new(), nodes: BTreeMap::new() })
+        Ok(Self {
+            network,
+            clocks,
+            programs: BTreeMap::new(),
+            dir,
+            disks: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+        })
     }
 
     /// Gives every host a fresh disk, and node N host N.
@@ -107,6 +116,7 @@ impl Hosts {
             enter: network::enter(host),
             data_dir: self.disk_of(node)?.data_dir(),
             environment,
+            program: self.programs.get(&host).cloned(),
         })
     }
 }

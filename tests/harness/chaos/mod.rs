@@ -43,6 +43,10 @@ use report::{Report, with_violations};
 const SHORT_WINDOW_EVERY: usize = 5;
 /// One in so many rounds has nodes with authentication, beginning with the first.
 const AUTHENTICATED_EVERY: usize = 3;
+/// In one of so many rounds, beginning with the first, each packet between nodes takes
+/// [`DISTANCE`]. That is enough for followers to answer writes by themselves.
+const DISTANT_EVERY: usize = 2;
+const DISTANCE: Duration = Duration::from_millis(4);
 
 /// The command `chaos`: prepares everything, then runs itself again in a [`sandbox`].
 pub fn run(options: &Options) -> Result<ExitCode> {
@@ -73,6 +77,13 @@ async fn run_rounds(options: &Options) -> Result<ExitCode> {
         // Such a round moves no clock, so it would be idle in a run without other faults.
         let is_authenticated =
             number % AUTHENTICATED_EVERY == 1 && report.faults != [fault::Fault::Clock];
+        hosts.network.set_distance((number % DISTANT_EVERY == 1).then_some(DISTANCE))?;
+        if let Some(program) = &options.mix_with {
+            let is_older = |host: &u16| *host == 1 || *host > 2 && rng.random();
+            let older = hosts.network.hosts().filter(is_older);
+            hosts.programs = older.map(|host| (host, program.clone())).collect();
+        }
+
         let started =
             round::Round::start(options, &mut hosts, &dir, window, is_authenticated, rng.random())
                 .await;

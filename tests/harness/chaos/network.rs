@@ -19,6 +19,8 @@ pub(super) const HARNESS: Ipv4Addr = Ipv4Addr::new(127, 77, 0, 254);
 pub(super) struct Network {
     hosts: u16,
     delays: Vec<Delay>,
+    /// One for each host while the hosts are far apart. Healing does not end them.
+    distances: Vec<Delay>,
 }
 
 impl Network {
@@ -26,7 +28,7 @@ impl Network {
     pub(super) fn build(hosts: u16) -> Result<Self> {
         tools::run(&["ip", "link", "add", "hub", "type", "bridge"])?;
         join(&[], "hub", HARNESS)?;
-        let mut network = Self { hosts: 0, delays: Vec::new() };
+        let mut network = Self { hosts: 0, delays: Vec::new(), distances: Vec::new() };
         for _ in 0..hosts {
             network.add_host()?;
         }
@@ -108,9 +110,24 @@ impl Network {
 
     /// Delays what `host` is sent by any time up to `longest`, which also reorders it.
     pub(super) fn delay(&mut self, host: HostId, longest: Duration, seed: u64) -> Result<()> {
-        self.delays.push(Delay::start(namespace(host), longest, seed)?);
+        self.delays.push(Delay::start(namespace(host), 0, Duration::ZERO..=longest, seed)?);
         let queue = ["-j", "NFQUEUE", "--queue-num", "0", "--queue-bypass"];
         iptables(host, &[&["-A", "INPUT", "-i", "eth0"], &queue[..]].concat())
+    }
+
+    /// Makes each packet between two hosts take `one_way`, or no time.
+    pub(super) fn set_distance(&mut self, one_way: Option<Duration>) -> Result<()> {
+        self.hosts().try_for_each(|host| iptables(host, &["-F", "OUTPUT"]))?;
+        self.distances.clear();
+        let Some(one_way) = one_way else { return Ok(()) };
+
+        for host in self.hosts() {
+            self.distances.push(Delay::start(namespace(host), 1, one_way..=one_way, 0)?);
+            let to_hosts = ["-A", "OUTPUT", "-o", "eth0", "!", "-d", &HARNESS.to_string()];
+            let queue = ["-j", "NFQUEUE", "--queue-num", "1", "--queue-bypass"];
+            iptables(host, &[&to_hosts[..], &queue].concat())?;
+        }
+        Ok(())
     }
 
     pub(super) fn heal(&mut self) -> Result<()> {

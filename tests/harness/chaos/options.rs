@@ -1,6 +1,6 @@
 //! The arguments of the command `chaos`.
 
-use std::{env, path::PathBuf, time::Duration};
+use std::{env, fs, path::PathBuf, time::Duration};
 
 use clap::ValueEnum as _;
 use oncekey_local::Engine;
@@ -45,6 +45,11 @@ pub struct Options {
     #[arg(long, default_value_t = Engine::Fjall)]
     pub(super) engine: Engine,
 
+    /// Let some nodes of each cluster run this program, such as the last release. Choose faults
+    /// that it knows.
+    #[arg(long, value_name = "PROGRAM", value_parser = |path: &str| fs::canonicalize(path))]
+    pub(super) mix_with: Option<PathBuf>,
+
     /// How long to inject faults into one cluster.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub(super) round_seconds: u64,
@@ -78,6 +83,9 @@ impl Options {
         if self.faults != Fault::value_variants() {
             let faults: Vec<_> = self.faults.iter().map(Fault::to_string).collect();
             command += &format!(" --faults {}", faults.join(","));
+        }
+        if let Some(program) = &self.mix_with {
+            command += &format!(" --mix-with {}", shell_word(program));
         }
         command
     }

@@ -107,12 +107,12 @@ impl Stage {
     }
 }
 
-/// A user who is read at every node and in every round, because the shard has a stale leader.
+/// A user who is read at every node and in every round, because a fault is aimed at the shard.
 pub(crate) struct Focus {
     user: UserId,
-    /// A node that is not cut off with that leader.
+    /// The node through which the user is written.
     writer: NodeId,
-    /// Whether a write that began after the leader was cut off has been acknowledged.
+    /// Whether that node has acknowledged a write since.
     pub(crate) is_written: bool,
 }
 
