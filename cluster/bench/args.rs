@@ -26,23 +26,24 @@ const REMOTE: &str = "Your own nodes";
 
 /// Measure what the whole life of a one-time prekey costs: its upload, its storage and its fetch.
 ///
-/// Without options, this starts three nodes with TLS and authentication in the temporary directory (see
-/// TMPDIR), and takes a few minutes. The nodes run the program oncekey beside this one, or the one
-/// that ONCEKEY_BIN names.
+/// Without options, this starts three nodes with TLS and authentication in the temporary directory
+/// (see TMPDIR), and takes a few minutes. The nodes run the program oncekey beside this one, or the
+/// one that ONCEKEY_BIN names.
 ///
 /// The clients send the requests of a backend, or with --profile library those of the client
-/// library. First, devices publish their keys. Then they get first contacts, each of which takes one
-/// X25519 and one ML-KEM-1024 prekey, and they refill their pools. Each device gets at most 140, so
-/// more devices are published whenever a run might need them. The report names the final amount of
-/// data.
+/// library. First, devices publish their keys. Then they get first contacts, each of which takes
+/// one X25519 and one ML-KEM-1024 prekey, and they refill their pools. The default rate limits
+/// allow a device 140 of the library's or 2,000 of a backend's, so more devices are published
+/// whenever a run might need them. The report names the final amount of data.
 ///
 /// The tables show medians of the runs, but `max` is the maximum of all. The latency of a fetch
-/// includes the library's concurrent lookup, and `read` is the recipient's count or lookup. `CPU` is the time of all servers for one device or one first
-/// contact, with the compactions that follow; `busiest` is that of the server with the most,
-/// `front` that of the load balancer or of the front of another store, and `client CPU` that of
-/// this program, which makes the keys while it publishes them. `write amp.` is the bytes that one
-/// replica writes for a byte of keys. It counts the whole disk, so keep other writers away, and it
-/// needs a gigabyte of data or runs of minutes to include the compactions.
+/// includes the library's concurrent lookup, and `read` is the recipient's count or lookup. `CPU`
+/// is the time of all servers for one device or one first contact, with the compactions that
+/// follow; `busiest` is that of the server with the most, `front` that of the load balancer or of
+/// the front of another store, and `client CPU` that of this program, which makes the keys while it
+/// publishes them. `write amp.` is the bytes that one replica writes for a byte of keys. It counts
+/// the whole disk, so keep other writers away, and it needs a gigabyte of data or runs of minutes
+/// to include the compactions.
 ///
 /// The exit code is 0 only if Oncekey has handed out no key twice, withheld none and lost none. A
 /// key counts as lost if a later one of its pool has arrived; the keys after the last that was
@@ -56,7 +57,7 @@ const REMOTE: &str = "Your own nodes";
 Examples:
   oncekey-bench
   oncekey-bench --profile library
-  oncekey-bench --data-mb 8000 --workloads steady-state --duration-ms 60000
+  oncekey-bench --data-mb 1000 --workloads steady-state --runs 1 --duration-ms 600000
   oncekey-bench --rivals postgres,redis --chart performance.svg   (built with --features rivals)
   oncekey-bench --variant 'old ONCEKEY_BIN=./old' --variant 'sled ONCEKEY_STORAGE_ENGINE=sled'
   oncekey-bench --import 1000
@@ -73,10 +74,12 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "NAME", default_value = "backend")]
     pub(crate) profile: Profile,
     /// Megabytes of keys that are published first; a device of a backend has 168 kB, and one of the
-    /// library 75 kB. Local nodes get a quarter of this as their cache, but no more than by default.
+    /// library 75 kB. Local nodes get a quarter of this as their cache, but no more than by
+    /// default.
     #[arg(long, value_name = "MB", default_value = "256", value_parser = value_parser!(u64).range(1..=10_000_000))]
     pub(crate) data_mb: u64,
-    /// What to measure then. Default: all of the profile, but none with --idle, --import, --grow or --split.
+    /// What to measure then. Default: all of the profile, but none with --idle, --import, --grow or
+    /// --split.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     workloads: Vec<Workload>,
     /// Number of clients. Each makes one first contact at a time.
@@ -88,7 +91,9 @@ pub(crate) struct Arguments {
     /// Times that each workload is measured.
     #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u16).range(1..=100))]
     pub(crate) runs: u16,
-    /// Length of each run. A warm-up of a fifth of this comes before it.
+    /// Length of each run. A warm-up of a fifth of this comes before it. From ten minutes on, nodes
+    /// warm up for ten minutes, after which they begin to delete the keys that they have handed
+    /// out.
     #[arg(long, value_name = "MS", default_value = "5000", value_parser = value_parser!(u64).range(100..=3_600_000))]
     duration_ms: u64,
     /// Threads that drive the clients.
@@ -114,6 +119,13 @@ pub(crate) struct Arguments {
     /// names their program. May be repeated.
     #[arg(long = "variant", value_name = "NAME VARIABLE=VALUE …", conflicts_with = "endpoints", help_heading = LOCAL)]
     variants: Vec<Variant>,
+    /// Let the nodes start from the newest backup in this folder.
+    #[arg(long, value_name = "FOLDER", requires = "backup_key", conflicts_with = "endpoints",
+          value_hint = ValueHint::DirPath, help_heading = LOCAL)]
+    pub(crate) backup: Option<PathBuf>,
+    /// The operator's key that has signed that backup.
+    #[arg(long, value_name = "FILE", requires = "backup", value_hint = ValueHint::FilePath, help_heading = LOCAL)]
+    pub(crate) backup_key: Option<PathBuf>,
     /// Also measure nodes behind HAProxy, which must be in PATH.
     #[arg(long, conflicts_with_all = ["endpoints", "continents"], help_heading = LOCAL)]
     pub(crate) load_balancer: bool,

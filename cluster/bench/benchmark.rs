@@ -17,10 +17,11 @@ use crate::{
     args::{Arguments, NODES, ONCEKEY, Variant},
     counts,
     deployment::{Deployment, Servers},
-    figures::Figures,
+    figures::{Figures, Timeline},
     growth, idle, import,
     load::Plan,
     load_balancer::LoadBalancer,
+    operator,
     report::{GROWN, Report, Step},
     resources::Sampler,
     rivals::{Rival, Running},
@@ -153,28 +154,31 @@ async fn measure(
 
 /// Measures the deployments in turns.
 async fn compare(deployments: &mut [Deployment], plan: Plan, runs: u16) -> Result<Vec<Step>> {
-    let mut figures = vec![Vec::new(); deployments.len()];
+    let mut figures = vec![(Vec::new(), Timeline::default()); deployments.len()];
     for _ in 0..runs {
-        for (deployment, figures) in deployments.iter_mut().zip(&mut figures) {
+        for (deployment, (figures, timeline)) in deployments.iter_mut().zip(&mut figures) {
             // A cluster that has grown keeps its number of clients for each node.
             let nodes = u16::try_from(deployment.nodes().len())?.max(NODES);
             let clients = u32::from(plan.clients) * u32::from(nodes) / u32::from(NODES);
             let plan = Plan { clients: clients.try_into()?, ..plan };
 
-            let run = deployment.measure(plan).await.with_context(|| deployment.name.clone())?;
+            let measured = deployment.measure(plan).await;
+            let (run, rates) = measured.with_context(|| deployment.name.clone())?;
             output::line(format_args!(
                 "{}: {:.0} a second, p99 {:.1} ms",
                 deployment.name, run.per_second, run.fetch.p99_ms
             ));
             figures.push(run);
+            *timeline = rates;
         }
     }
 
-    let steps = deployments.iter().zip(figures).map(|(deployment, runs)| Step {
+    let steps = deployments.iter().zip(figures).map(|(deployment, (runs, timeline))| Step {
         server: deployment.name.clone(),
         workload: plan.workload,
         median: Figures::median(&runs),
         runs,
+        timeline,
     });
     Ok(steps.collect())
 }
@@ -186,7 +190,7 @@ async fn start_all(arguments: &Arguments) -> Result<Vec<Deployment>> {
     for variant in &arguments.variants() {
         let grown = arguments.grows().then(|| format!("{}{GROWN}", variant.name));
         for name in iter::once(variant.name.clone()).chain(grown) {
-            let cluster = nodes(arguments, variant)?.start().await?;
+            let cluster = start(arguments, nodes(arguments, variant)?).await?;
             // Latency depends on the leader's region, but a growing cluster must spread its
             // leaders.
             if arguments.continents && !arguments.grows() {
@@ -200,7 +204,7 @@ async fn start_all(arguments: &Arguments) -> Result<Vec<Deployment>> {
     if arguments.load_balancer {
         let nodes =
             nodes(arguments, &Variant::default())?.set("http.trusted_proxies", vec!["127.0.0.1"]);
-        let cluster = nodes.start().await?;
+        let cluster = start(arguments, nodes).await?;
         let load_balancer = LoadBalancer::start(&cluster).await?;
         all.push(local(arguments, format!("{ONCEKEY}-lb"), cluster, Some(load_balancer))?);
     }
@@ -210,6 +214,13 @@ async fn start_all(arguments: &Arguments) -> Result<Vec<Deployment>> {
         all.push(started);
     }
     Ok(all)
+}
+
+async fn start(arguments: &Arguments, nodes: Builder) -> Result<Cluster> {
+    match arguments.backup.as_ref().zip(arguments.backup_key.as_ref()) {
+        Some((folder, key)) => operator::start_restored(nodes, folder, key).await,
+        None => nodes.start().await,
+    }
 }
 
 /// The cache is small enough that most keys are not in it, as in a real cluster.

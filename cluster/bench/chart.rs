@@ -1,14 +1,14 @@
 //! The comparison of the servers as a chart: one panel for each figure, with one bar for each
-//! server.
+//! server. A long run also shows its rate over time.
 
 use std::fmt;
 
 use crate::{
     args::ONCEKEY,
     deployment::Publication,
-    figures::Figures,
-    report::Report,
-    svg::{BAR, BOLD, FAINT, INK, MARGIN, Pair, Svg, TITLE, WIDTH, number},
+    figures::{Figures, Timeline},
+    report::{Report, Step},
+    svg::{BAR, BOLD, COLOURS, FAINT, INK, MARGIN, Pair, Svg, TITLE, WIDTH, number},
     workload::Workload,
 };
 
@@ -21,6 +21,9 @@ const ROW: f64 = 20.0;
 /// The room for the name of a server, and the length of the longest bar.
 const NAME_WIDTH: f64 = 76.0;
 const BAR_WIDTH: f64 = 141.0;
+/// The height of the panel with the rate over time, and the size of its plot.
+const TIMELINE: f64 = 230.0;
+const PLOT: Pair = (WIDTH - 2.0 * MARGIN - 150.0, 165.0);
 const RIVAL_BAR: &str = "#afb8c1";
 
 struct Panel<'a> {
@@ -35,7 +38,13 @@ pub(crate) fn svg(report: &Report) -> Result<String, fmt::Error> {
     let panel_width = (WIDTH - 2.0 * MARGIN) / number(COLUMNS);
     let panel_height = PANEL_HEAD + ROW * number(report.publications.len());
 
-    let mut svg = Svg::new(TOP + panel_height * number(panels.len().div_ceil(COLUMNS)) + 6.0)?;
+    let is_long = |step: &&Step| {
+        step.workload == Workload::SteadyState && step.timeline.slowest_minute().is_some()
+    };
+    let long_runs = Vec::from_iter(report.steps.iter().filter(is_long));
+    let top = if long_runs.is_empty() { TOP } else { TOP + TIMELINE };
+
+    let mut svg = Svg::new(top + panel_height * number(panels.len().div_ceil(COLUMNS)) + 6.0)?;
     svg.text(
         (MARGIN, 32.0),
         INK,
@@ -44,12 +53,31 @@ pub(crate) fn svg(report: &Report) -> Result<String, fmt::Error> {
     )?;
     svg.text((MARGIN, 51.0), FAINT, "", &report.conditions())?;
 
+    if !long_runs.is_empty() {
+        draw_timelines(&mut svg, &long_runs)?;
+    }
     for (position, panel) in panels.iter().enumerate() {
         let x = MARGIN + panel_width * number(position % COLUMNS);
-        let y = TOP + panel_height * number(position / COLUMNS);
+        let y = top + panel_height * number(position / COLUMNS);
         panel.draw(&mut svg, (x, y))?;
     }
     Ok(svg.finish())
+}
+
+fn draw_timelines(svg: &mut Svg, steps: &[&Step]) -> fmt::Result {
+    svg.text((MARGIN, TOP + 16.0), INK, BOLD, "First contacts a second, over time")?;
+    let lines = Vec::from_iter(steps.iter().map(|step| {
+        let ends = (1..).map(|step| (Timeline::STEP * step).as_secs_f64());
+        ends.zip(step.timeline.0.iter().copied()).collect()
+    }));
+    let corner = (MARGIN + 40.0, TOP + 36.0);
+    svg.plot(corner, PLOT, &lines)?;
+
+    for (row, (step, colour)) in steps.iter().zip(COLOURS.into_iter().cycle()).enumerate() {
+        let at = (corner.0 + PLOT.0 + 16.0, corner.1 + 4.0 + ROW * number(row));
+        svg.text(at, colour, BOLD, &step.server)?;
+    }
+    Ok(())
 }
 
 fn panels(report: &Report) -> Vec<Panel<'_>> {

@@ -11,13 +11,14 @@ use futures_util::future::try_join_all;
 use oncekey_cli::{output, progress::Progress};
 use oncekey_local::Cluster;
 use oncekey_server::process::cpu_time;
+use oncekey_state_machine::command::Policy;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use crate::{
     audit::Audit,
     client::Client,
-    figures::Figures,
+    figures::{Figures, Timeline},
     load::{Load, Plan},
     load_balancer::LoadBalancer,
     metrics::Metrics,
@@ -27,7 +28,7 @@ use crate::{
     rivals::Running,
     target::Target,
     usage::{Cost, Meter, Usage, disk_bytes, peak_memory_bytes, to_f64},
-    workload::{CONTACTS_PER_DEVICE, Profile, Workload},
+    workload::{Profile, Workload},
 };
 
 /// First contacts per second that a closed loop is prepared for, until one has run.
@@ -159,7 +160,8 @@ impl Deployment {
         let contacts = (rate * plan.length().as_secs_f64()).ceil() as u64;
 
         let missing = contacts.saturating_sub(self.population.contacts_left());
-        self.publish(missing.div_ceil(CONTACTS_PER_DEVICE.into())).await?;
+        self.publish(missing.div_ceil(self.population.profile.contacts_per_device().into()))
+            .await?;
         self.population.prepare(contacts)
     }
 
@@ -174,7 +176,13 @@ impl Deployment {
 
     /// Measures one run. Its cost includes the warm-up, and the work that the servers put off until
     /// afterwards.
-    pub(crate) async fn measure(&mut self, plan: Plan) -> Result<Figures> {
+    pub(crate) async fn measure(&mut self, mut plan: Plan) -> Result<(Figures, Timeline)> {
+        // Nodes keep the keys that they have handed out for as long as a fetch can be retried.
+        let retry_window = Duration::from_millis(Policy::default().retry_window_ms);
+        if plan.duration >= retry_window && !matches!(self.servers, Servers::Rival(_)) {
+            plan.warm_up = plan.warm_up.max(retry_window);
+        }
+
         let is_rate_known = plan.rate.is_some() || self.fastest.contains_key(&plan.workload);
         if !is_rate_known && plan.duration > CALIBRATION {
             self.run(Plan { warm_up: Duration::ZERO, duration: CALIBRATION, ..plan }).await?;
@@ -182,7 +190,7 @@ impl Deployment {
         self.run(plan).await
     }
 
-    async fn run(&mut self, plan: Plan) -> Result<Figures> {
+    async fn run(&mut self, plan: Plan) -> Result<(Figures, Timeline)> {
         loop {
             self.prepare(plan).await?;
             let clients = self.connect(plan).await?;
@@ -211,7 +219,8 @@ impl Deployment {
             let commands_per_entry =
                 self.metrics().await?.since(&metrics_before).commands_per_entry();
             let figures = Figures::of(&samples, plan)?;
-            return Ok(Figures { cost, client_cpu_us, commands_per_entry, ..figures });
+            let figures = Figures { cost, client_cpu_us, commands_per_entry, ..figures };
+            return Ok((figures, Timeline::of(&samples, plan)));
         }
     }
 

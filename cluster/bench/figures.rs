@@ -32,6 +32,35 @@ pub(crate) struct Figures {
     pub(crate) commands_per_entry: Option<f64>,
 }
 
+/// First contacts per second in each [`STEP`](Self::STEP) of a run after its warm-up.
+#[derive(Clone, PartialEq, Debug, Default, Serialize)]
+pub(crate) struct Timeline(pub(crate) Vec<f64>);
+
+impl Timeline {
+    pub(crate) const STEP: Duration = Duration::from_secs(10);
+    const STEPS_PER_MINUTE: usize = 6;
+
+    pub(crate) fn of(clients: &[Samples], plan: Plan) -> Self {
+        let step_of = |time: Duration| usize::try_from(time.as_secs() / Self::STEP.as_secs()).ok();
+        let mut counts = vec![0_u32; step_of(plan.duration).unwrap_or(0)];
+        for sample in clients.iter().flat_map(|samples| &samples.fetches) {
+            let step = sample.at.checked_sub(plan.warm_up).and_then(step_of);
+            if let Some(count) = step.and_then(|step| counts.get_mut(step)) {
+                *count += 1;
+            }
+        }
+        Self(counts.into_iter().map(|count| f64::from(count) / Self::STEP.as_secs_f64()).collect())
+    }
+
+    /// The rate of the slowest minute as a share of the median minute. None for fewer than two.
+    pub(crate) fn slowest_minute(&self) -> Option<f64> {
+        let minutes = self.0.chunks_exact(Self::STEPS_PER_MINUTE);
+        let minutes = Vec::from_iter(minutes.map(|minute| minute.iter().sum::<f64>()));
+        let slowest = minutes.iter().copied().reduce(f64::min).filter(|_| minutes.len() > 1)?;
+        Some(slowest / median(minutes)?)
+    }
+}
+
 impl Latency {
     /// Of the responses that arrived after the `warm_up`, also after the end of a run: they may be
     /// the slowest.
@@ -129,6 +158,18 @@ mod tests {
                 .unwrap();
         assert_eq!(figures.per_second, 0.5);
         assert_eq!(figures.fetch, Latency { p50_ms: 1e3, p99_ms: 5e3, max_ms: 5e3 });
+    }
+
+    #[test]
+    fn a_timeline_leaves_out_the_warm_up_and_shows_the_slowest_minute() {
+        let s = Duration::from_secs;
+        let workload = crate::workload::Workload::SteadyState;
+        let plan = Plan { workload, clients: 1, rate: None, warm_up: s(30), duration: s(180) };
+        let seconds = (0..230).filter(|second| !(90..120).contains(second));
+        let fetches = seconds.map(|at| Sample { at: s(at), took: s(0) }).collect();
+        let timeline = Timeline::of(&[Samples { fetches, ..Samples::default() }], plan);
+        assert_eq!(timeline.0, [&[1.0; 6][..], &[0.0; 3], &[1.0; 9]].concat());
+        assert_eq!(timeline.slowest_minute(), Some(0.5));
     }
 
     #[test]

@@ -4,23 +4,21 @@
 use std::{
     fmt,
     io::{BufWriter, Write as _},
-    process::Stdio,
     time::Instant,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use oncekey_cli::progress::Progress;
-use oncekey_local::binary;
 use oncekey_types::{UserId, plural};
 use serde::Serialize;
 use tempfile::NamedTempFile;
-use tokio::process::Command;
 
 use crate::{
     deployment::Deployment,
     device::LibsignalDevice,
     figures::Latency,
     load::{Load, Plan},
+    operator,
 };
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -37,30 +35,18 @@ pub(crate) struct Import {
 /// Runs `oncekey import` of the nodes' own program, while first contacts arrive as `plan` says.
 pub(crate) async fn measure(oncekey: &mut Deployment, devices: u32, plan: Plan) -> Result<Import> {
     let file = export(devices)?;
-    let cluster = oncekey.cluster()?;
-    let admins = Vec::from_iter(cluster.nodes().into_iter().map(|node| cluster.admin(node)));
-    let mut import = Command::new(binary::find()?);
-    import.args(["import", "--admin", &admins.join(",")]).arg(file.path());
-    if let Some(certs) = cluster.certs() {
-        import.arg("--ca").arg(certs.ca()).arg("--certificate").arg(certs.operator());
-    }
-    import.stdin(Stdio::null()).kill_on_drop(true);
+    let mut import = operator::command(oncekey.cluster()?, "import")?;
+    import.arg(file.path());
 
-    let fetch_without = oncekey.measure(plan).await?.fetch;
+    let fetch_without = oncekey.measure(plan).await?.0.fetch;
 
     oncekey.prepare(plan).await?;
     let load = Load::start(oncekey.connect(plan).await?, &oncekey.population, plan.endless());
     load.wait_until(plan.warm_up).await;
 
     let started = Instant::now();
-    let output = import.output().await?;
+    operator::run(&mut import).await?;
     let took = started.elapsed();
-    ensure!(
-        output.status.success(),
-        "the import has failed: {}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
 
     let fetch_during = Latency::of_fetches(&load.stop().await?, plan.warm_up)?;
     let ran_out_of_keys = oncekey.population.contacts_left() == 0;

@@ -31,6 +31,7 @@ mod load_balancer;
 mod messages;
 mod metrics;
 mod mutex;
+mod operator;
 mod population;
 mod quota;
 mod report;

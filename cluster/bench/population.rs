@@ -16,7 +16,7 @@ use crate::{
     mutex::lock,
     request::Request,
     target::Credentials,
-    workload::{CONTACTS_PER_DEVICE, Profile, Refills},
+    workload::{Profile, Refills},
 };
 
 /// The refills of so many first contacts take about half a gigabyte.
@@ -89,7 +89,7 @@ impl Population {
         let mut state = lock(&self.state);
         state.members.push(Arc::clone(&member));
         state.available.push((member, 0));
-        state.contacts_left += u64::from(CONTACTS_PER_DEVICE);
+        state.contacts_left += u64::from(self.profile.contacts_per_device());
     }
 
     pub(crate) fn random_member(&self) -> Arc<Member> {
@@ -116,6 +116,10 @@ impl Population {
     /// Signs the refills of the next `contacts` now, so that this takes no CPU time from the
     /// servers during a run.
     pub(crate) fn prepare(&self, contacts: u64) -> Result<()> {
+        if !self.signs_refills() {
+            return Ok(());
+        }
+
         let mut state = lock(&self.state);
         for _ in state.prepared.len() as u64..contacts.min(PREPARED_MAX) {
             let Some(contact) = self.draw(&mut state)? else { break };
@@ -133,10 +137,16 @@ impl Population {
         }
 
         let contact = self.draw(&mut state)?;
-        if contact.as_ref().is_some_and(|contact| contact.refill.is_some()) {
+        if self.signs_refills() && contact.as_ref().is_some_and(|contact| contact.refill.is_some())
+        {
             state.late_refills += 1;
         }
         Ok(contact)
+    }
+
+    /// The devices of a backend share their keys, which are signed only once.
+    fn signs_refills(&self) -> bool {
+        self.profile != Profile::Backend
     }
 
     /// How many refills [`next`](Self::next) has had to sign since the last call of this.
@@ -151,7 +161,7 @@ impl Population {
 
         let position = rand::random_range(0..state.available.len());
         let (member, number) = state.available.swap_remove(position);
-        if number + 1 < CONTACTS_PER_DEVICE {
+        if number + 1 < self.profile.contacts_per_device() {
             state.available.push((Arc::clone(&member), number + 1));
         }
 
@@ -247,7 +257,7 @@ mod tests {
         population.prepare(50).unwrap();
         let contacts = iter::from_fn(|| population.next().unwrap());
         let drawn = Vec::from_iter(contacts.map(|contact| (contact.member.number, contact.number)));
-        assert_eq!(drawn.len(), 3 * CONTACTS_PER_DEVICE as usize);
+        assert_eq!(drawn.len(), 3 * Profile::Library.contacts_per_device() as usize);
         assert_eq!(BTreeSet::from_iter(&drawn).len(), drawn.len());
         assert_eq!(population.contacts_left(), 0);
     }

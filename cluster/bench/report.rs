@@ -13,7 +13,7 @@ use crate::{
     audit::Audit,
     counts::{self, Counts},
     deployment::Publication,
-    figures::{Figures, median},
+    figures::{Figures, Timeline, median},
     growth::Growth,
     idle::Idle,
     import::Import,
@@ -64,6 +64,8 @@ pub(crate) struct Step {
     pub(crate) workload: Workload,
     pub(crate) median: Figures,
     pub(crate) runs: Vec<Figures>,
+    /// Of the last run.
+    pub(crate) timeline: Timeline,
 }
 
 /// Divides a `figure` of some runs by that of the `other` runs. It is the median over pairs of
@@ -221,6 +223,10 @@ impl Step {
             let fastest = rates().fold(0.0, f64::max);
             cells.push(("min..max", format!("{slowest:.0}..{fastest:.0}")));
             cells.push(("oncekey / this", oncekey_ratio(|run| Some(run.per_second))));
+        }
+
+        if let Some(share) = self.timeline.slowest_minute() {
+            cells.push(("slowest minute / median", cell(share, 2)));
         }
 
         cells.extend([

@@ -14,14 +14,13 @@ use oncekey_local::Cluster;
 use serde::Serialize;
 
 use crate::{
-    svg::{BAR, BOLD, FAINT, INK, LINE, MARGIN, Pair, Svg, TITLE, WIDTH, number},
+    svg::{BOLD, FAINT, INK, MARGIN, Pair, Svg, TITLE, WIDTH, number},
     usage::{disk_bytes, status_field, to_f64},
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A line has at most so many points. Each is the largest of the samples that it stands for.
 const POINTS_MAX: usize = 240;
-const COLOURS: [&str; 3] = [BAR, "#d1872c", "#3f9b5f"];
 const TOP: f64 = 70.0;
 const PANEL: Pair = ((WIDTH - 2.0 * MARGIN) / 2.0, 190.0);
 /// The position of the plot within its panel, and its size.
@@ -109,34 +108,12 @@ pub(crate) fn svg(nodes: &[Vec<Sample>], conditions: &str) -> Result<String, fmt
         let x = MARGIN + PANEL.0 * number(position % 2);
         let y = TOP + PANEL.1 * number(position / 2);
         svg.text((x, y + 16.0), INK, BOLD, title)?;
-        plot(&mut svg, (x + PLOT_OFFSET.0, y + PLOT_OFFSET.1), nodes, quantity)?;
+        let lines = Vec::from_iter(nodes.iter().map(|samples| {
+            let chunks = samples.chunks(samples.len().div_ceil(POINTS_MAX).max(1));
+            let largest = |chunk: &[Sample]| chunk.iter().map(quantity).fold(0.0, f64::max);
+            chunks.map(|chunk| (chunk[0].seconds, largest(chunk))).collect()
+        }));
+        svg.plot((x + PLOT_OFFSET.0, y + PLOT_OFFSET.1), PLOT, &lines)?;
     }
     Ok(svg.finish())
-}
-
-fn plot(
-    svg: &mut Svg,
-    (left, top): Pair,
-    nodes: &[Vec<Sample>],
-    quantity: Quantity,
-) -> fmt::Result {
-    let largest_of = |quantity: Quantity| nodes.iter().flatten().map(quantity).fold(1.0, f64::max);
-    let largest = largest_of(quantity);
-    let seconds = largest_of(|sample| sample.seconds);
-    let right = left + PLOT.0;
-    let bottom = top + PLOT.1;
-    let flush_right = r#"text-anchor="end""#;
-    svg.line(&[(left, top), (left, bottom), (right, bottom)], LINE)?;
-    svg.text((left - 6.0, top + 4.0), FAINT, flush_right, &format!("{largest:.0}"))?;
-    svg.text((left - 6.0, bottom + 4.0), FAINT, flush_right, "0")?;
-    svg.text((right, bottom + 16.0), FAINT, flush_right, &format!("{:.1} min", seconds / 60.0))?;
-    for (samples, colour) in nodes.iter().zip(COLOURS.into_iter().cycle()) {
-        let chunks = samples.chunks(samples.len().div_ceil(POINTS_MAX).max(1));
-        let points = Vec::from_iter(chunks.map(|chunk| {
-            let value = chunk.iter().map(quantity).fold(0.0, f64::max);
-            (left + PLOT.0 * chunk[0].seconds / seconds, bottom - PLOT.1 * value / largest)
-        }));
-        svg.line(&points, colour)?;
-    }
-    Ok(())
 }

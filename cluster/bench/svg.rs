@@ -10,6 +10,8 @@ pub(crate) const INK: &str = "#1f2328";
 pub(crate) const FAINT: &str = "#59636e";
 pub(crate) const LINE: &str = "#d1d9e0";
 pub(crate) const BAR: &str = "#4c8fd6";
+/// Of the lines of a plot, in their order.
+pub(crate) const COLOURS: [&str; 5] = [BAR, "#d1872c", "#3f9b5f", "#8c5fc4", FAINT];
 pub(crate) const BOLD: &str = r#"font-size="14" font-weight="600""#;
 pub(crate) const TITLE: &str = r#"font-size="17" font-weight="600""#;
 
@@ -54,6 +56,37 @@ impl Svg {
         text: &str,
     ) -> fmt::Result {
         writeln!(self.0, r#"<text x="{x:.1}" y="{y}" fill="{colour}" {style}>{text}</text>"#)
+    }
+
+    /// Draws `lines`, whose points are seconds and a value, with axes that begin at zero.
+    pub(crate) fn plot(
+        &mut self,
+        (left, top): Pair,
+        size: Pair,
+        lines: &[Vec<Pair>],
+    ) -> fmt::Result {
+        let points = || lines.iter().flatten();
+        let seconds = points().map(|point| point.0).fold(1.0, f64::max);
+        let largest = points().map(|point| point.1).fold(1.0, f64::max);
+        let right = left + size.0;
+        let bottom = top + size.1;
+
+        let flush_right = r#"text-anchor="end""#;
+        self.line(&[(left, top), (left, bottom), (right, bottom)], LINE)?;
+        self.text((left - 6.0, top + 4.0), FAINT, flush_right, &format!("{largest:.0}"))?;
+        self.text((left - 6.0, bottom + 4.0), FAINT, flush_right, "0")?;
+        self.text(
+            (right, bottom + 16.0),
+            FAINT,
+            flush_right,
+            &format!("{:.1} min", seconds / 60.0),
+        )?;
+
+        let place = |&(x, y): &Pair| (left + size.0 * x / seconds, bottom - size.1 * y / largest);
+        for (line, colour) in lines.iter().zip(COLOURS.into_iter().cycle()) {
+            self.line(&Vec::from_iter(line.iter().map(place)), colour)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn finish(self) -> String {

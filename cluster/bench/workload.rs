@@ -4,9 +4,6 @@ use clap::ValueEnum;
 use oncekey_types::PreKeyKind;
 use serde::Serialize;
 
-/// First contacts with one device. By default, nodes withhold the keys of a rationed pool after 200.
-pub(crate) const CONTACTS_PER_DEVICE: u32 = 140;
-
 pub(crate) const X25519_KEY_BYTES: usize = 32;
 pub(crate) const KEM_KEY_BYTES: usize = 1568;
 /// The Merkle paths of batch signatures do not count as bytes of keys, so they add to the write
@@ -86,6 +83,15 @@ impl Profile {
         match self {
             Self::Backend => Refills { contacts: 91, keys: 100, replace: true },
             Self::Library | Self::X25519Only => Refills { contacts: 10, keys: 10, replace: false },
+        }
+    }
+
+    /// How many first contacts one device gets at most. By default, nodes withhold the keys of a
+    /// rationed pool after 200, and those of any pool after six fetches by each of the 512 callers.
+    pub(crate) fn contacts_per_device(self) -> u32 {
+        match self {
+            Self::Backend => 2_000,
+            Self::Library | Self::X25519Only => 140,
         }
     }
 

@@ -1,5 +1,14 @@
 //! The requests that a backend makes for one of Signal's apps, as `docs/backend/signal.md` lists
 //! them.
+//!
+//! All devices have the same keys, so that a run of any length has none to sign. No store can gain
+//! from that: each checks and stores the keys of every user.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    io::Write as _,
+    sync::{LazyLock, Mutex},
+};
 
 use anyhow::Result;
 use ed25519_dalek::{Signer as _, SigningKey};
@@ -16,32 +25,43 @@ use oncekey_types::{
 
 use super::keys::{DEVICE, FIRST_ID, SIGNED_PREKEY, random_key};
 use crate::{
+    mutex::lock,
     request::{Request, now},
     workload::{Pool, Profile},
 };
 
+/// The id of the keys that come with a registration, which no upload reaches.
+const REGISTRATION_KEY_ID: u32 = 1 << 23;
+
+static IDENTITY: LazyLock<SigningKey> = LazyLock::new(|| {
+    // XEdDSA is Ed25519 with a public key whose sign bit is clear.
+    loop {
+        let identity = SigningKey::from_bytes(&rand::random());
+        if identity.verifying_key().as_bytes()[31] < 0x80 {
+            return identity;
+        }
+    }
+});
+/// The pools of each upload in JSON, by the number of earlier uploads.
+static UPLOADS: Mutex<BTreeMap<u32, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
 /// A device with libsignal's keys.
 pub(crate) struct LibsignalDevice {
     pub(crate) user: UserId,
-    identity: SigningKey,
 }
 
 impl LibsignalDevice {
     pub(crate) fn new(user: UserId) -> Self {
-        // XEdDSA is Ed25519 with a public key whose sign bit is clear.
-        loop {
-            let identity = SigningKey::from_bytes(&rand::random());
-            if identity.verifying_key().as_bytes()[31] < 0x80 {
-                return Self { user, identity };
-            }
-        }
+        Self { user }
     }
 
-    /// The first publish, which has no one-time prekeys.
+    /// The first publish, with one key for each pool. After a restore, that first upload is not
+    /// handed out.
     pub(crate) fn registration(&self) -> Result<Request> {
-        let empty = |pool: &Pool| PoolKeys {
+        let first = |pool: &Pool| PoolKeys {
             kind: pool.kind,
             replace: true,
+            one_time_prekeys: vec![self.one_time(pool.kind, REGISTRATION_KEY_ID)],
             last_resort: self.last_resort(pool.kind),
             ..PoolKeys::default()
         };
@@ -51,16 +71,30 @@ impl LibsignalDevice {
             identity_key: Some(self.identity_key()),
             replace_identity_key: true,
             signed_prekey: Some(self.signed_prekey()),
-            pools: Profile::Backend.pools().iter().map(empty).collect(),
+            pools: Profile::Backend.pools().iter().map(first).collect(),
             ..PublishKeys::default()
         })
     }
 
     /// The publish that replaces the keys of both pools, after so many `earlier` ones.
     pub(crate) fn upload(&self, earlier: u32) -> Result<Request> {
-        let pools = Profile::Backend.pools().iter();
-        let pools = pools.map(|&pool| PoolKeys { replace: true, ..self.batch(pool, earlier) });
-        self.publish(&PublishKeys { time: now(), pools: pools.collect(), ..PublishKeys::default() })
+        let mut uploads = lock(&UPLOADS);
+        let pools = match uploads.entry(earlier) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let replace =
+                    |&pool: &Pool| PoolKeys { replace: true, ..self.batch(pool, earlier) };
+                let pools = Vec::from_iter(Profile::Backend.pools().iter().map(replace));
+                new.insert(serde_json::to_vec(&pools)?)
+            }
+        };
+
+        // It must not have the time of the registration, whose keys it replaces.
+        let mut body = Vec::with_capacity(pools.len() + 64);
+        write!(body, r#"{{"time":{},"pools":"#, now().0 + 1)?;
+        body.extend_from_slice(pools);
+        body.push(b'}');
+        Ok(Request::new(Method::POST, path::keys(&self.user, DEVICE), body))
     }
 
     pub(crate) fn count(&self) -> Request {
@@ -93,7 +127,7 @@ impl LibsignalDevice {
     }
 
     fn identity_key(&self) -> IdentityKey {
-        let point = self.identity.verifying_key().to_montgomery();
+        let point = IDENTITY.verifying_key().to_montgomery();
         let key = with_type(PreKeyKind::X25519, point.as_bytes());
         IdentityKey { kind: IdentityKind::Curve25519, key }
     }
@@ -110,14 +144,17 @@ impl LibsignalDevice {
     /// New keys for all of `pool`, whose ids follow those of the `earlier` batches.
     fn batch(&self, Pool { kind, keys }: Pool, earlier: u32) -> PoolKeys {
         let first = FIRST_ID + earlier * keys;
-        let prekey = |id| if kind.is_kem() { self.signed(kind, id) } else { unsigned(kind, id) };
-        let one_time_prekeys = (first..first + keys).map(prekey).collect();
+        let one_time_prekeys = (first..first + keys).map(|id| self.one_time(kind, id)).collect();
         PoolKeys { kind, one_time_prekeys, ..PoolKeys::default() }
+    }
+
+    fn one_time(&self, kind: PreKeyKind, id: u32) -> PreKey {
+        if kind.is_kem() { self.signed(kind, id) } else { unsigned(kind, id) }
     }
 
     fn signed(&self, kind: PreKeyKind, id: u32) -> PreKey {
         let prekey = unsigned(kind, id);
-        PreKey { signature: self.identity.sign(&prekey.key.0).to_bytes().into(), ..prekey }
+        PreKey { signature: IDENTITY.sign(&prekey.key.0).to_bytes().into(), ..prekey }
     }
 }
 

@@ -132,9 +132,7 @@ async fn send(from: &Messenger, id: &str, to: &[impl AsRef<str>]) -> Result<(f64
     let ms = ms_since(start);
     ensure!(outbox.len() == to.len(), "nothing was sent to {unsent:?}");
 
-    for envelope in &outbox {
-        from.mark_sent(envelope).await?;
-    }
+    from.mark_all_sent(&outbox).await?;
     Ok((ms, outbox))
 }
 
