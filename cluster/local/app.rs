@@ -75,8 +75,8 @@ impl App {
         while let page @ [_, ..] = &self.messenger.outbox().await?[..] {
             for envelope in page {
                 self.mailboxes.put(envelope.clone());
-                self.messenger.mark_sent(envelope).await?;
             }
+            self.messenger.mark_all_sent(page).await?;
             envelopes.extend_from_slice(page);
         }
         Ok(envelopes)
@@ -84,9 +84,9 @@ impl App {
 
     /// Gives the messenger all envelopes in the device's mailbox.
     pub async fn receive_mailbox(&self) -> Result<()> {
-        for envelope in self.mailboxes.take(self.messenger.address()) {
-            self.messenger.receive(&envelope.bytes).await?;
-        }
+        let envelopes = self.mailboxes.take(self.messenger.address());
+        let bytes = Vec::from_iter(envelopes.into_iter().map(|envelope| envelope.bytes));
+        self.messenger.receive_all(&bytes).await?;
         Ok(())
     }
 

@@ -19,6 +19,8 @@ use sha2::{Digest as _, Sha256};
 
 /// Larger than any envelope. A longer file is truncated, and so refused as damaged.
 const FILE_MAX_BYTES: u64 = 1024 * 1024;
+/// How many envelopes are in memory at a time.
+const PAGE_FILES: usize = 64;
 
 pub(super) struct Mailbox<'a>(pub(super) &'a Path);
 
@@ -26,22 +28,27 @@ impl Mailbox<'_> {
     /// Passes every waiting envelope to the messenger, the oldest first.
     pub(super) async fn collect(&self, messenger: &Messenger) -> Result<()> {
         let folder = self.folder(messenger.address());
-        for file in waiting(&folder).with_context(|| format!("cannot list {}", folder.display()))? {
-            let mut envelope = Vec::new();
-            File::open(&file)
-                .and_then(|opened| opened.take(FILE_MAX_BYTES).read_to_end(&mut envelope))
-                .with_context(|| format!("cannot read {}", file.display()))?;
-
-            match messenger.receive(&envelope).await? {
-                Received::Held(reason) => warn(format_args!("a message is held back: {reason}")),
-                Received::ResendRequested => {
-                    warn("a message cannot be decrypted; its sender is asked to resend it")
+        let files =
+            waiting(&folder).with_context(|| format!("cannot list {}", folder.display()))?;
+        for page in files.chunks(PAGE_FILES) {
+            let envelopes = page.iter().map(|file| read(file)).collect::<Result<Vec<_>>>()?;
+            for received in messenger.receive_all(&envelopes).await? {
+                match received {
+                    Received::Held(reason) => {
+                        warn(format_args!("a message is held back: {reason}"))
+                    }
+                    Received::ResendRequested => {
+                        warn("a message cannot be decrypted; its sender is asked to resend it")
+                    }
+                    // A refused envelope needs no warning here, because the inbox reports it.
+                    Received::Decrypted | Received::Duplicate | Received::Refused(_) => {}
                 }
-                // A refused envelope needs no warning here, because the inbox reports it.
-                Received::Decrypted | Received::Duplicate | Received::Refused(_) => {}
             }
 
-            fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
+            for file in page {
+                fs::remove_file(file)
+                    .with_context(|| format!("cannot delete {}", file.display()))?;
+            }
         }
         Ok(())
     }
@@ -49,11 +56,10 @@ impl Mailbox<'_> {
     /// Empties the outbox. Envelopes that cannot be posted stay in it.
     pub(super) async fn post(&self, messenger: &Messenger) -> Result<()> {
         while let page @ [_, ..] = &messenger.outbox().await?[..] {
-            for envelope in page {
-                self.put(envelope)
-                    .with_context(|| format!("cannot write to the mailbox {}", self.0.display()))?;
-                messenger.mark_sent(envelope).await?;
-            }
+            let mut posted = 0;
+            let result = page.iter().try_for_each(|each| self.put(each).map(|()| posted += 1));
+            messenger.mark_all_sent(&page[..posted]).await?;
+            result.with_context(|| format!("cannot write to the mailbox {}", self.0.display()))?;
         }
         Ok(())
     }
@@ -84,6 +90,14 @@ impl Mailbox<'_> {
         };
         self.0.join(user).join(address.device().to_string())
     }
+}
+
+fn read(file: &Path) -> Result<Vec<u8>> {
+    let mut envelope = Vec::new();
+    File::open(file)
+        .and_then(|opened| opened.take(FILE_MAX_BYTES).read_to_end(&mut envelope))
+        .with_context(|| format!("cannot read {}", file.display()))?;
+    Ok(envelope)
 }
 
 /// Lists the envelopes in `folder`. Their names begin with a timestamp, so the oldest comes first.

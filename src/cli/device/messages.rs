@@ -84,11 +84,9 @@ pub(super) async fn inbox(messenger: &Messenger, output: Output) -> Result<()> {
     // Acknowledging an item erases it, so all items are printed first.
     let items = whole_inbox(messenger).await?;
     let (items, rows): (Vec<_>, Vec<_>) =
-        items.iter().filter_map(|item| Some((item, row(item)?))).unzip();
+        items.into_iter().filter_map(|item| row(&item).map(|row| (item, row))).unzip();
     output.list("messages", rows.into_iter())?;
-    for item in &items {
-        messenger.acknowledge(item).await?;
-    }
+    messenger.acknowledge_all(&items).await?;
 
     ensure!(
         !messenger.trust_events().await?.iter().any(TrustEvent::needs_decision),

@@ -18,21 +18,22 @@
 //! let sync_again_after = chat.sync().await?;
 //! chat.send("message 1", &["bob"], "hello").await?;
 //!
-//! for envelope in mailbox::list() {
-//!     chat.receive(&envelope).await?;
+//! let envelopes = mailbox::list();
+//! chat.receive_all(&envelopes).await?;
+//! for envelope in envelopes {
 //!     mailbox::delete(&envelope);
 //! }
 //! while let page @ [_, ..] = &chat.outbox().await?[..] {
 //!     for envelope in page {
 //!         mailbox::put(&envelope.to, &envelope.bytes);
-//!         chat.mark_sent(envelope).await?;
 //!     }
+//!     chat.mark_all_sent(page).await?;
 //! }
 //! while let page @ [_, ..] = &chat.inbox().await?[..] {
 //!     for item in page {
 //!         println!("{item}");
-//!         chat.acknowledge(item).await?;
 //!     }
+//!     chat.acknowledge_all(page).await?;
 //! }
 //! # Ok(())
 //! # }

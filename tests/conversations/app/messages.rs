@@ -132,22 +132,37 @@ impl World {
             self.installs[id].mailbox.shuffle(&mut self.rng);
             count = self.rng.random_range(0..=count);
         }
-        for _ in 0..count {
-            let bytes = self.installs[id].mailbox[0].clone();
-            let number = self.ledger.find(&bytes);
-            let what = number
-                .map_or("receives garbage".to_owned(), |number| format!("receives e{number}"));
-            let received =
-                self.call(id, &what, async |messenger| messenger.receive(&bytes).await).await;
-            if let (Some(number), None | Some(Received::Held(_))) = (number, received) {
+
+        // Applications take envelopes one by one, or in pages.
+        let page_length = if self.ledger.envelopes.len().is_multiple_of(2) { 1 } else { 8 };
+        let waiting = self.installs[id].mailbox[..count].to_vec();
+        for page in waiting.chunks(page_length) {
+            self.receive_page(id, page).await?;
+        }
+        Some(count)
+    }
+
+    /// Receives the first envelopes of the mailbox, which are `page`.
+    async fn receive_page(&mut self, id: Id, page: &[Vec<u8>]) -> Option<()> {
+        let numbers = Vec::from_iter(page.iter().map(|bytes| self.ledger.find(bytes)));
+        let name =
+            |number: &Option<usize>| number.map_or("garbage".to_owned(), |n| format!("e{n}"));
+        let what = format!("receives {}", Vec::from_iter(numbers.iter().map(name)).join(", "));
+        let results =
+            self.call(id, &what, async |messenger| messenger.receive_all(page).await).await;
+
+        for (position, number) in numbers.iter().enumerate() {
+            let received = results.as_ref().map(|results| results[position]);
+            if let (Some(number), None | Some(Received::Held(_))) = (*number, received) {
                 self.note_held(id, number);
             }
-            let received = received?;
+        }
+        for (number, received) in numbers.into_iter().zip(results?) {
             println!("    {received:?}");
             self.installs[id].mailbox.remove(0);
             self.check_received(id, number, received);
         }
-        Some(count)
+        Some(())
     }
 
     /// Shows and acknowledges what the inbox has.

@@ -180,7 +180,7 @@ impl Messenger {
     }
 
     /// The envelopes to deliver, oldest first. Put each into the mailbox that it names, then call
-    /// `mark_sent`. It returns one page, so call it until the result is empty.
+    /// `mark_all_sent`. It returns one page, so call it until the result is empty.
     ///
     /// Empty the outbox after every other call, because receipts travel in envelopes, too. Do not
     /// keep the result for later: each call leaves out the devices that are no longer trusted.
@@ -196,10 +196,16 @@ impl Messenger {
     /// Removes an envelope from the outbox. Call it once the recipient's mailbox has stored the
     /// envelope.
     pub async fn mark_sent(&self, envelope: Envelope) -> Result<(), OncekeyError> {
+        self.mark_all_sent(vec![envelope]).await
+    }
+
+    /// `mark_sent` for many envelopes, in one transaction.
+    pub async fn mark_all_sent(&self, envelopes: Vec<Envelope>) -> Result<(), OncekeyError> {
         self.worker
             .run(async move |state| {
-                let number = state.tickets.number(Queue::Outbox, &envelope.ticket)?;
-                Ok(state.messenger.mark_sent_by_number(number).await?)
+                let number = |sent: &Envelope| state.tickets.number(Queue::Outbox, &sent.ticket);
+                let numbers = envelopes.iter().map(number).collect::<Result<_, _>>()?;
+                Ok(state.messenger.mark_sent_by_numbers(numbers).await?)
             })
             .await
     }
@@ -213,9 +219,20 @@ impl Messenger {
             .await
     }
 
+    /// `receive` for many envelopes, with a result for each. It needs far fewer writes and round
+    /// trips. If it fails, keep all the envelopes, and receive them again later.
+    pub async fn receive_all(
+        &self,
+        envelopes: Vec<Vec<u8>>,
+    ) -> Result<Vec<Received>, OncekeyError> {
+        self.worker
+            .run(async move |state| Ok(convert_all(state.messenger.receive_all(&envelopes).await?)))
+            .await
+    }
+
     /// The items to show to the user: first the trust events, then the rest in order of arrival.
-    /// Store or show each item, then call `acknowledge`. It returns one page, so call it until the
-    /// result is empty. It makes no network request.
+    /// Store or show each item, then call `acknowledge_all`. It returns one page, so call it until
+    /// the result is empty. It makes no network request.
     pub async fn inbox(&self) -> Result<Vec<Item>, OncekeyError> {
         self.worker
             .run(async |state| {
@@ -246,15 +263,22 @@ impl Messenger {
     /// Removes an item from the inbox, and erases its body. It does not accept a new key: a trust
     /// event that needs a decision stays in `trust_events`.
     pub async fn acknowledge(&self, item: Item) -> Result<(), OncekeyError> {
+        self.acknowledge_all(vec![item]).await
+    }
+
+    /// `acknowledge` for many items, in one transaction.
+    pub async fn acknowledge_all(&self, items: Vec<Item>) -> Result<(), OncekeyError> {
         self.worker
             .run(async move |state| {
-                if let Ok(event) = state.tickets.event(&item.ticket) {
-                    let item = client::Item::TrustEvent(event);
-                    return Ok(state.messenger.acknowledge(&item).await?);
+                let mut events = Vec::new();
+                let mut numbers = Vec::new();
+                for item in items {
+                    match state.tickets.event(&item.ticket) {
+                        Ok(event) => events.push(event),
+                        Err(_) => numbers.push(state.tickets.number(Queue::Inbox, &item.ticket)?),
+                    }
                 }
-
-                let number = state.tickets.number(Queue::Inbox, &item.ticket)?;
-                Ok(state.messenger.acknowledge_by_number(number).await?)
+                Ok(state.messenger.acknowledge_by_numbers(events, numbers).await?)
             })
             .await
     }

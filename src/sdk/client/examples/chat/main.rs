@@ -118,10 +118,10 @@ async fn empty_outbox(chat: &Messenger) -> Result {
     while let page = chat.outbox().await?
         && !page.is_empty()
     {
-        for envelope in page {
+        for envelope in &page {
             mailbox::put(&envelope.to, &envelope.bytes)?;
-            chat.mark_sent(&envelope).await?;
         }
+        chat.mark_all_sent(&page).await?;
     }
     Ok(())
 }

@@ -76,15 +76,18 @@ impl Messenger {
         wait: Wait,
     ) -> Flow<'a, Vec<(HeldId, Received)>, Error> {
         Box::pin(async move {
-            match self.plan_refresh(user).await? {
-                Some(plan) if user == self.me() => {
-                    Box::pin(self.look_up_own_user(plan, wait)).await?
-                }
-                Some(plan) => Box::pin(self.look_up(plan, wait)).await?,
-                None => {}
-            }
+            self.refresh_trust(user, wait).await?;
             self.process_held(user).await
         })
+    }
+
+    /// The lookup of a [`refresh`](Self::refresh).
+    pub(super) async fn refresh_trust(&self, user: &UserId, wait: Wait) -> Result<(), Error> {
+        match self.plan_refresh(user).await? {
+            Some(plan) if user == self.me() => Box::pin(self.look_up_own_user(plan, wait)).await,
+            Some(plan) => Box::pin(self.look_up(plan, wait)).await,
+            None => Ok(()),
+        }
     }
 
     /// Looks up the contacts who must learn of a removal, but whose devices this one has never seen

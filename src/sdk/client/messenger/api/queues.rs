@@ -1,8 +1,8 @@
 //! The methods of [`Messenger`] that send and receive messages, and read the outbox and the inbox.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, ops::RangeInclusive, slice, time::Duration};
 
-use oncekey_trust::{Decision, EventFilter, protocol::Reason};
+use oncekey_trust::{Decision, EventFilter, TrustEvent, protocol::Reason};
 use oncekey_types::UserId;
 
 use super::{
@@ -12,14 +12,14 @@ use super::{
     messenger::users,
 };
 use crate::{
-    flows::Flow,
+    flows::{Flow, concurrently},
     keystore::{
-        Durability,
+        Durability, KeyStoreError,
         queues::{HeldId, InboxId, OutboxId},
     },
     messenger::{
         Cancellation, Envelope, Error, Item, Received, UnconfirmedDelivery, UnsentRecipient,
-        steps::{Admission, PAGE_MAX},
+        steps::{Admission, PAGE_MAX, StepContext},
     },
     protocol::packet::{BODY_MAX_BYTES, Content, ID_MAX_BYTES},
 };
@@ -76,8 +76,8 @@ impl Messenger {
     ///     }
     ///     for envelope in &page {
     ///         put_into_mailbox(&envelope.to, &envelope.bytes);
-    ///         chat.mark_sent(envelope).await?;
     ///     }
+    ///     chat.mark_all_sent(&page).await?;
     /// }
     /// # Ok(())
     /// # }
@@ -196,9 +196,10 @@ impl Messenger {
     }
 
     /// The oldest envelopes to deliver: a page of at most 256, or about 4 MiB. Put each into the
-    /// mailbox that it names, call [`mark_sent`](Self::mark_sent), and repeat until the page is
-    /// empty. Delivering an envelope twice is harmless. If a mailbox keeps refusing an envelope,
-    /// mark it as sent anyway, so that it does not hold up the others; it will be retransmitted.
+    /// mailbox that it names, call [`mark_all_sent`](Self::mark_all_sent), and repeat until the
+    /// page is empty. Delivering an envelope twice is harmless. If a mailbox keeps refusing an
+    /// envelope, mark it as sent anyway, so that it does not hold up the others; it will be
+    /// retransmitted.
     ///
     /// Call this after every other call, because receipts and resend requests travel in envelopes,
     /// too. Do not cache the result: each call omits the devices that are no longer trusted. It may
@@ -229,7 +230,17 @@ impl Messenger {
     ///
     /// [`Error::Store`] if the key store cannot be written. The envelope then stays in the outbox.
     pub async fn mark_sent(&self, envelope: &Envelope) -> Result<(), Error> {
-        self.mark_sent_by_number(envelope.number.0).await
+        self.mark_all_sent(slice::from_ref(envelope)).await
+    }
+
+    /// [`mark_sent`](Self::mark_sent) for many envelopes, in one transaction.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`] if the key store cannot be written. All of them then stay in the outbox.
+    pub async fn mark_all_sent(&self, envelopes: &[Envelope]) -> Result<(), Error> {
+        self.mark_sent_by_numbers(envelopes.iter().map(|envelope| envelope.number.0).collect())
+            .await
     }
 
     /// Processes an envelope from this device's mailbox. Envelopes may arrive late, twice and in
@@ -265,30 +276,86 @@ impl Messenger {
     /// # }
     /// ```
     pub async fn receive(&self, envelope: &[u8]) -> Result<Received, Error> {
-        self.admit(envelope.to_vec()).await
+        Ok(self.admit(vec![envelope.to_vec()]).await?.remove(0))
     }
 
-    fn admit(&self, envelope: Vec<u8>) -> Flow<'_, Received, Error> {
-        Box::pin(async move {
-            match self.with_store(move |context, store| context.receive(store, &envelope)).await? {
-                Admission::NeedsLookup(user, number) => {
-                    self.receive_after_lookup(&user, number).await
+    /// [`receive`](Self::receive) for many envelopes, with a result for each, in their order.
+    ///
+    /// It needs far fewer writes and round trips: up to 256 envelopes share a transaction, and
+    /// their senders are looked up concurrently. The messages of each user keep their order in the
+    /// inbox.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`] if the key store fails. Keep all the envelopes, and receive them again
+    /// later. Those that were already read then count as duplicates. If only one sender's record is
+    /// damaged, the envelopes of all others are read first, and `receive` tells which ones fail.
+    pub async fn receive_all(
+        &self,
+        envelopes: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Received>, Error> {
+        let mut results = Vec::new();
+        for page in envelopes.chunks(PAGE_MAX) {
+            let copies = page.iter().map(|envelope| envelope.as_ref().to_vec()).collect();
+            match self.admit(copies).await {
+                Err(Error::Store(KeyStoreError::Damaged { .. })) => {
+                    for envelope in page {
+                        results.push(self.receive(envelope.as_ref()).await);
+                    }
                 }
-                Admission::Done(processed) => self.note_outcome(&processed).await,
+                received => results.extend(received?.into_iter().map(Ok)),
+            }
+        }
+        results.into_iter().collect()
+    }
+
+    fn admit(&self, page: Vec<Vec<u8>>) -> Flow<'_, Vec<Received>, Error> {
+        Box::pin(async move {
+            let first = move |context: &StepContext, store: &_| {
+                context.admit_some(store, context.unseal_page(page))
+            };
+            let (mut admitted, mut unread) = self.with_store(first).await?;
+
+            let mut results = BTreeMap::new();
+            loop {
+                // The envelopes are read in their order, whichever lookup ends first.
+                let senders = admitted.iter().filter_map(|(_, admission)| match admission {
+                    Admission::NeedsLookup(user, _) => Some(self.look_up_sender(user)),
+                    Admission::Done(_) => None,
+                });
+                concurrently(senders.collect()).await.into_iter().collect::<Result<(), _>>()?;
+                for (position, admission) in admitted {
+                    let received = match admission {
+                        Admission::NeedsLookup(user, held) => self.receive_held(&user, held).await,
+                        Admission::Done(processed) => self.note_outcome(&processed).await,
+                    };
+                    results.insert(position, received?);
+                }
+
+                if unread.is_empty() {
+                    return Ok(results.into_values().collect());
+                }
+                (admitted, unread) = self
+                    .with_store(move |context, store| context.admit_some(store, unread))
+                    .await?;
             }
         })
     }
 
-    /// Looks up the sender of the envelope `number`, which is stored until its sender can be
-    /// trusted, and returns what has become of the envelope. If the last lookup of this user found
-    /// the servers unavailable, no new one is made until its backoff is over.
-    async fn receive_after_lookup(&self, user: &UserId, number: HeldId) -> Result<Received, Error> {
+    /// Looks up the sender of a held envelope. If the last lookup of this user found the servers
+    /// unavailable, no new one is made until its backoff is over.
+    async fn look_up_sender(&self, user: &UserId) -> Result<(), Error> {
         let gate = self.transaction_for(user, |step, user| step.gate(user)).await?;
-        let outcomes = if gate.is_paused() && gate.failure() == Some(Reason::Unavailable) {
-            self.process_held(user).await?
-        } else {
-            self.refresh(user, Wait::Briefly).await?
-        };
+        if gate.is_paused() && gate.failure() == Some(Reason::Unavailable) {
+            return Ok(());
+        }
+        self.refresh_trust(user, Wait::Briefly).await
+    }
+
+    /// Processes the envelopes that are held for `user`, and returns what has become of the
+    /// envelope `number`.
+    async fn receive_held(&self, user: &UserId, number: HeldId) -> Result<Received, Error> {
+        let outcomes = self.process_held(user).await?;
         if let Some((_, received)) = outcomes.into_iter().find(|(held, _)| *held == number) {
             return Ok(received);
         }
@@ -300,8 +367,8 @@ impl Messenger {
 
     /// The items to show: all new trust events, then a page of at most 256 other items, or about
     /// 4 MiB, in the order in which they have arrived. Store or show each item, call
-    /// [`acknowledge`](Self::acknowledge), and repeat until the page is empty. Makes no network
-    /// request.
+    /// [`acknowledge_all`](Self::acknowledge_all), and repeat until the page is empty. Makes no
+    /// network request.
     ///
     /// # Errors
     ///
@@ -339,44 +406,71 @@ impl Messenger {
     /// [`Error::Store`] if the key store cannot be written. Acknowledging an item twice is not an
     /// error.
     pub async fn acknowledge(&self, item: &Item) -> Result<(), Error> {
-        let Item::TrustEvent(event) = item else {
-            return self.acknowledge_by_number(item.position().0).await;
-        };
-
-        let shown = event.clone();
-        // An event that has changed since it was shown stays in the inbox.
-        self.transaction_for(&event.user, move |step, user| {
-            step.decide(user, Decision::Acknowledge(&shown)).map(drop)
-        })
-        .await
+        self.acknowledge_all(slice::from_ref(item)).await
     }
 
-    /// [`mark_sent`](Self::mark_sent) for the bindings, whose applications cannot hold a Rust
-    /// value.
-    #[doc(hidden)]
-    pub async fn mark_sent_by_number(&self, number: i64) -> Result<(), Error> {
-        if let Some(envelopes) = &mut *self.last_envelopes.lock() {
-            if let Some(index) = envelopes.iter().position(|envelope| envelope.number.0 == number) {
-                envelopes.remove(index);
+    /// [`acknowledge`](Self::acknowledge) for many items, in one transaction.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`] if the key store cannot be written.
+    pub async fn acknowledge_all(&self, items: &[Item]) -> Result<(), Error> {
+        let mut events = Vec::new();
+        let mut numbers = Vec::new();
+        for item in items {
+            match item {
+                Item::TrustEvent(event) => events.push(event.clone()),
+                item => numbers.push(item.position().0),
             }
+        }
+        self.acknowledge_by_numbers(events, numbers).await
+    }
+
+    /// [`mark_all_sent`](Self::mark_all_sent) for the bindings, whose applications cannot hold a
+    /// Rust value.
+    #[doc(hidden)]
+    pub async fn mark_sent_by_numbers(&self, numbers: Vec<i64>) -> Result<(), Error> {
+        if let Some(envelopes) = &mut *self.last_envelopes.lock() {
+            envelopes.retain(|envelope| !numbers.contains(&envelope.number.0));
             return Ok(());
         }
 
-        self.transaction_with(Durability::Unsynced, move |step| step.mark_sent(OutboxId(number)))
-            .await?;
+        self.transaction_with(Durability::Unsynced, move |step| {
+            numbers.into_iter().try_for_each(|number| step.mark_sent(OutboxId(number)))
+        })
+        .await?;
         self.rescheduled.notify_waiters();
         Ok(())
     }
 
-    /// [`acknowledge`](Self::acknowledge) for the bindings.
+    /// [`acknowledge_all`](Self::acknowledge_all) for the bindings.
     #[doc(hidden)]
-    pub async fn acknowledge_by_number(&self, number: i64) -> Result<(), Error> {
-        let number = InboxId(number);
-        // A message to a group causes many delivery reports. They contain no secret and may be
-        // shown twice, so removing one does not wait for the disk.
-        let is_report = self.transaction(move |step| step.tx.is_delivery_report(number)).await?;
-        let durability = if is_report { Durability::Unsynced } else { Durability::Checkpointed };
-        self.transaction_with(durability, move |step| step.tx.remove_from_inbox(number)).await
+    pub async fn acknowledge_by_numbers(
+        &self,
+        events: Vec<TrustEvent>,
+        numbers: Vec<i64>,
+    ) -> Result<(), Error> {
+        self.with_store(move |context, store| {
+            // A message to a group causes many delivery reports. They contain no secret and may be
+            // shown twice, so removing them does not wait for the disk.
+            let numbers = numbers.into_iter().map(InboxId);
+            let reports = context.transact(store, |step| {
+                numbers.clone().map(|number| step.tx.is_delivery_report(number)).collect()
+            });
+            let reports: Vec<bool> = reports?;
+            let are_reports = events.is_empty() && !reports.contains(&false);
+            let durability =
+                if are_reports { Durability::Unsynced } else { Durability::Checkpointed };
+
+            context.transact_with(durability, store, |step| {
+                // An event that has changed since it was shown stays in the inbox.
+                for event in &events {
+                    step.decide(&event.user, Decision::Acknowledge(event))?;
+                }
+                numbers.into_iter().try_for_each(|number| step.tx.remove_from_inbox(number))
+            })
+        })
+        .await
     }
 
     /// [`inbox_after`](Self::inbox_after) for the bindings. A trust event has the number 0.

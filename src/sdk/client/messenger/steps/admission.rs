@@ -11,6 +11,8 @@
 //! not even notice, because it never sees those. So a control message normally causes a lookup only
 //! if its sender is on a device list that we have already pinned.
 
+use std::{mem, ops::ControlFlow};
+
 use oncekey_trust::{
     EnvelopeKey, Evidence, Gate, Header, Traffic,
     protocol::{PeerDevice, Reason, encoding::decode, retry_at},
@@ -29,7 +31,7 @@ use super::{
 use crate::{
     flows::{ReceiveError, open_handshake},
     keystore::{
-        PreKeysLeft, SqliteKeyStore,
+        KeyStoreError, PreKeysLeft, SqliteKeyStore,
         queues::{Held, HeldId, NewHeld},
     },
     messenger::items::Received,
@@ -45,12 +47,14 @@ const ENVELOPE_KEYS_MAX: u32 = 4;
 
 /// An unsealed envelope. Its sender has proven that it owns the identity key in `from`, but whether
 /// that key belongs to the claimed user and device is not checked yet.
-struct Incoming {
+pub(super) struct Incoming {
     from: PeerDevice,
     packet: Packet,
     handshake: Option<NewHandshake>,
     /// Why its handshake could not be opened.
     failure: Option<Failure>,
+    /// Whether `handshake` and `failure` are known.
+    is_opened: bool,
 }
 
 /// The result of the first transaction for an envelope that has just arrived.
@@ -92,23 +96,6 @@ impl From<Received> for Processed {
 }
 
 impl StepContext {
-    /// Reads an envelope that has just arrived, unless the servers must be asked first.
-    pub(in crate::messenger) fn receive(
-        &self,
-        store: &SqliteKeyStore,
-        bytes: &[u8],
-    ) -> Result<Admission> {
-        match unseal(&self.device, bytes) {
-            Ok(mut incoming) => {
-                self.open_handshake(store, &mut incoming)?;
-                self.transact(store, |step| step.admit(incoming, bytes))
-            }
-            Err(reason) => self.transact(store, |step| {
-                Ok(Admission::Done(step.refuse(Traffic::Payload, reason)?.into()))
-            }),
-        }
-    }
-
     /// Reads, refuses or keeps each envelope that is held for `user` and is due.
     pub(in crate::messenger) fn process_held(
         &self,
@@ -118,25 +105,36 @@ impl StepContext {
         let mut all = Vec::new();
         for number in self.transact(store, |step| step.tx.held_due(user, step.now))? {
             let Some(held) = self.transact(store, |step| step.tx.held(number))? else { continue };
-            let processed = match unseal(&self.device, &held.envelope) {
-                Ok(mut incoming) => {
-                    self.open_handshake(store, &mut incoming)?;
-                    self.transact(store, |step| step.process_held(incoming, &held))?
-                }
-                // The envelope could be unsealed when it arrived, so it was damaged on disk. Its
-                // sender gets no receipt, and will retransmit the message.
-                Err(_) => {
-                    self.transact(store, |step| step.drop_held(&held, Reason::Damaged))?.into()
-                }
+            let processed = match self.process_one_held(store, &held) {
+                // Another task has used a prekey since the handshake was opened.
+                Err(KeyStoreError::Stale) => self.process_one_held(store, &held),
+                processed => processed,
             };
-            all.push((held.number, processed));
+            all.push((held.number, processed?));
         }
         Ok(all)
     }
 
+    fn process_one_held(&self, store: &SqliteKeyStore, held: &Held) -> Result<Processed> {
+        let Ok(mut incoming) = unseal(&self.device, &held.envelope) else {
+            // The envelope could be unsealed when it arrived, so it was damaged on disk. Its sender
+            // gets no receipt, and will retransmit the message.
+            return Ok(self.transact(store, |step| step.drop_held(held, Reason::Damaged))?.into());
+        };
+        self.open_handshake(store, &mut incoming)?;
+        self.transact(store, |step| step.process_held(incoming, held))
+    }
+
     /// Decrypts the envelope's handshake, unless this device has accepted it before, and puts the
     /// result or the failure into `incoming`. Changes nothing in the key store.
-    fn open_handshake(&self, store: &SqliteKeyStore, incoming: &mut Incoming) -> Result<()> {
+    pub(super) fn open_handshake(
+        &self,
+        store: &SqliteKeyStore,
+        incoming: &mut Incoming,
+    ) -> Result<()> {
+        if mem::replace(&mut incoming.is_opened, true) {
+            return Ok(());
+        }
         let Body::Message { ciphertext, .. } = &incoming.packet.body else { return Ok(()) };
         let Some(first) = &ciphertext.handshake else { return Ok(()) };
 
@@ -156,6 +154,26 @@ impl StepContext {
 }
 
 impl Incoming {
+    pub(super) fn user(&self) -> &UserId {
+        &self.from.user
+    }
+
+    pub(super) fn begins_session(&self) -> bool {
+        self.handshake.is_some()
+    }
+
+    pub(super) fn has_unopened_handshake(&self) -> bool {
+        let Body::Message { ciphertext, .. } = &self.packet.body else { return false };
+        ciphertext.handshake.is_some() && !self.is_opened
+    }
+
+    /// Forgets a handshake that was opened but not accepted, so that it is opened again.
+    pub(super) fn close_handshake(&mut self) {
+        if self.handshake.take().is_some() {
+            self.is_opened = false;
+        }
+    }
+
     fn traffic(&self) -> Traffic {
         match self.packet.body {
             Body::Message { .. } => Traffic::Payload,
@@ -207,17 +225,22 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Decides about an envelope that has just arrived. It is read at once only if its sender
-    /// passes the gate without a new lookup.
-    fn admit(&self, incoming: Incoming, bytes: &[u8]) -> Result<Admission> {
-        if self.was_forgotten(&incoming)? {
-            return Ok(Admission::Done(Received::Duplicate.into()));
+    /// Decides about an envelope that has just arrived. Continues with the gate if the envelope
+    /// can be read at once, because its sender passes that gate without a new lookup.
+    pub(super) fn admit(
+        &self,
+        incoming: &Incoming,
+        bytes: &[u8],
+    ) -> Result<ControlFlow<Admission, Gate>> {
+        let done = |received: Received| Ok(ControlFlow::Break(Admission::Done(received.into())));
+        if self.was_forgotten(incoming)? {
+            return done(Received::Duplicate);
         }
 
         let before = self.tx.trust(&incoming.from.user)?;
-        let gate = self.apply_header(&incoming, None)?;
+        let gate = self.apply_header(incoming, None)?;
         if gate.is_blocked() {
-            return Ok(Admission::Done(Received::Refused(Reason::Blocked).into()));
+            return done(Received::Refused(Reason::Blocked));
         }
 
         // Look the user up first if the header has changed the trust record, or if the pinned list
@@ -230,13 +253,12 @@ impl Step<'_> {
         let is_new_own_device =
             gate.user() == self.me() && !gate.is_registered(incoming.from.device);
         if has_changed || is_refresh_due || is_logged_out || is_new_own_device {
-            return self.hold(&incoming, bytes, &gate);
+            return self.hold(incoming, bytes, &gate).map(ControlFlow::Break);
         }
         if gate.check_sender(&incoming.from, incoming.traffic(), self.now).is_err() {
-            return self.hold(&incoming, bytes, &gate);
+            return self.hold(incoming, bytes, &gate).map(ControlFlow::Break);
         }
-
-        self.read_incoming(incoming, &gate).map(Admission::Done)
+        Ok(ControlFlow::Continue(gate))
     }
 
     /// Whether the envelope repeats a message that had already arrived when the application erased
@@ -370,9 +392,9 @@ impl Step<'_> {
         if was_held { self.refuse(held.traffic, reason) } else { Ok(Received::Duplicate) }
     }
 
-    fn read_incoming(
+    pub(super) fn read_incoming(
         &self,
-        Incoming { from, packet, handshake, failure }: Incoming,
+        Incoming { from, packet, handshake, failure, .. }: Incoming,
         gate: &Gate,
     ) -> Result<Processed> {
         let is_own_device = from.user == *self.me() && !gate.is_logged_out(from.device);
@@ -398,7 +420,7 @@ fn is_offered(gate: &Gate, peer: &PeerDevice) -> bool {
 }
 
 /// Opens the sealed-sender layer of an envelope, and decodes the packet inside.
-fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason> {
+pub(super) fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason> {
     let unsealed = envelope::open(device.local(), bytes).map_err(|error| {
         tracing::debug!(%error, "an envelope cannot be opened");
         match error {
@@ -420,5 +442,5 @@ fn unseal(device: &Device, bytes: &[u8]) -> std::result::Result<Incoming, Reason
         return Err(Reason::NewerVersion);
     }
     let packet = decode(&unsealed.body).ok_or(Reason::Damaged)?;
-    Ok(Incoming { from, packet, handshake: None, failure: None })
+    Ok(Incoming { from, packet, handshake: None, failure: None, is_opened: false })
 }

@@ -25,6 +25,7 @@
 //! | `receiving` | reads the envelopes of trusted devices |
 //! | `former` | reads the messages of devices that their users no longer have |
 //! | `admission` | decides whether an envelope is read, held or refused |
+//! | `mailbox` | admits a page of envelopes |
 //! | `inbox` | shows what has arrived |
 //! | `upkeep` | erases what is too old |
 
@@ -34,6 +35,7 @@ mod announce;
 mod deliveries;
 mod former;
 mod inbox;
+mod mailbox;
 mod outbox;
 mod own;
 mod receipts;

@@ -187,6 +187,23 @@ async fn a_waiting_message_that_is_damaged_or_readdressed_on_disk_goes_nowhere_a
 }
 
 #[tokio::test]
+async fn a_sender_whose_record_is_damaged_on_disk_stops_no_other_in_a_page() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    let eve = world.first("eve/1").await;
+    world.exchange(&eve, &bob).await;
+    for sender in [&eve, &alice] {
+        world.write(sender, "bob", "again").await;
+        world.post(sender).await;
+    }
+    tamper(&bob, "UPDATE trust SET sealed = zeroblob(99) WHERE user = 'eve'");
+    assert!(matches!(bob.receive_all(&world.take(&bob)).await, Err(Error::Store(_))));
+
+    tamper(&bob, "DELETE FROM trust WHERE user = 'eve'");
+    assert_eq!(read(&bob).await, ["alice: again"]);
+}
+
+#[tokio::test]
 async fn a_held_envelope_that_is_damaged_on_disk_comes_again() {
     let world = World::new();
     let alice = world.first("alice/1").await;

@@ -336,10 +336,10 @@ async fn a_later_message_takes_one_synced_commit_and_one_checkpoint_for_all_its_
     world.write(&alice, "bob", "hello").await;
     assert_eq!(commits(), [Synced]);
     world.post(&alice).await;
-    assert_eq!(commits(), [Checkpointed, Unsynced, Unsynced]);
+    assert_eq!(commits(), [Checkpointed, Unsynced]);
     world.settle(&[&alice, &phone, &tablet]).await;
     read(&alice).await;
-    assert_eq!(commits(), [Checkpointed, Checkpointed, Unsynced]);
+    assert_eq!(commits(), [Checkpointed, Unsynced]);
 }
 
 /// The fsyncs that SQLite needs for the commits since the last call. A checkpoint syncs the log,

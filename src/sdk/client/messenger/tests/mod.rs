@@ -16,6 +16,7 @@ mod logout;
 mod lost_lists;
 mod networks;
 mod new_phone;
+mod pages;
 mod prekeys;
 #[cfg(target_os = "linux")]
 mod processes;

@@ -74,6 +74,56 @@ async fn a_first_message_takes_one_round_trip_to_send_and_one_to_receive() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_round_trips_of_the_other_calls() {
+    let world = World::new();
+    let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
+    let round = Region::Eu.round_through(Region::Eu);
+    let (alice, _folder) = open(&world, &regions, "alice/1", Preset::default()).await;
+    let (bob, _folder) = open(&world, &regions, "bob/1", Preset::default()).await;
+    let (tablet, _folder) = install(&regions, "alice/2", world.config()).await;
+    let contact = bob.contact_code().await.unwrap();
+    let pairing = tablet.pairing_code().await.unwrap();
+    alice.sync().await.unwrap();
+    world.pass(HOUR);
+
+    let mut counted = Vec::new();
+    macro_rules! count {
+        ($chat:ident.$call:ident($($argument:expr),*)) => {
+            let started = Instant::now();
+            $chat.$call($($argument),*).await.unwrap();
+            counted.push((stringify!($call), started.elapsed().as_millis().div_ceil(round.as_millis())));
+        };
+    }
+    count!(alice.sync());
+    count!(alice.contact_code());
+    count!(alice.add_contact("bob", &contact));
+    count!(alice.safety_number("bob"));
+    count!(alice.devices("bob"));
+    count!(alice.rotate_signed_prekey());
+    count!(alice.rotate_access_key());
+    count!(alice.add_device(&pairing));
+    count!(tablet.sync());
+    count!(alice.remove_device(2));
+    count!(alice.block("bob"));
+    count!(alice.log_out());
+    let expected = [
+        ("sync", 1),
+        ("contact_code", 0),
+        ("add_contact", 1),
+        ("safety_number", 1),
+        ("devices", 1),
+        ("rotate_signed_prekey", 2),
+        ("rotate_access_key", 4),
+        ("add_device", 4),
+        ("sync", 3),
+        ("remove_device", 7),
+        ("block", 0),
+        ("log_out", 2),
+    ];
+    assert_eq!(counted, expected);
+}
+
+#[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn pairing_succeeds_while_the_new_device_changes_what_the_nodes_show() {
     for seed in 0..10 {

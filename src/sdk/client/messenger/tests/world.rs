@@ -164,8 +164,8 @@ impl World {
                     .entry(envelope.to.clone())
                     .or_default()
                     .push(envelope.bytes.clone());
-                app.mark_sent(envelope).await.unwrap();
             }
+            app.mark_all_sent(page).await.unwrap();
             count += page.len();
         }
         count
@@ -229,11 +229,7 @@ pub(super) async fn introduce(guest: &App, host: &App) {
 }
 
 pub(super) async fn receive_all(app: &App, envelopes: &[Vec<u8>]) -> Vec<Received> {
-    let mut received = Vec::new();
-    for envelope in envelopes {
-        received.push(app.receive(envelope).await.unwrap());
-    }
-    received
+    app.receive_all(envelopes).await.unwrap()
 }
 
 /// Empties the inbox, and returns what the user sees apart from the reports of delivered messages.
@@ -259,8 +255,8 @@ pub(super) async fn read_all(app: &App) -> Vec<String> {
                 }
                 Item::Message(_) | Item::TrustEvent(_) => item.to_string(),
             });
-            app.acknowledge(item).await.unwrap();
         }
+        app.acknowledge_all(page).await.unwrap();
     }
     lines
 }
