@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    environment::fault::Fault, membership::groups::Groups, requests::routing::shards_for,
-    shard::handle::Shard,
+    environment::fault::Fault, failover::alarm::GroupAlarm, membership::groups::Groups,
+    requests::routing::shards_for, shard::handle::Shard,
 };
 
 /// A read from one replica. It may be stale.
@@ -48,21 +48,22 @@ pub(crate) async fn read_any(
     query: &Query,
     deadline: Instant,
 ) -> Result<Option<LocalRead>, Fault> {
-    let Ok(local) = timeout_at(deadline, read_own(groups, query)).await else {
-        return Ok(None);
-    };
-    if let Some(read) = local? {
+    let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
+    let own = async || timeout_at(deadline, read_own(groups, query)).await.unwrap_or(Ok(None));
+
+    // A replica whose disk hangs comes last, or every request would wait until its deadline.
+    let is_stalled = likely_owner.group.alarm() == Some(GroupAlarm::StateStalled);
+    if !is_stalled && let Some(read) = own().await? {
         return Ok(Some(read));
     }
 
-    let Ok((likely_owner, other_owner)) = shards_for(groups, query) else { return Ok(None) };
     for shard in [likely_owner].into_iter().chain(other_owner) {
         let read = read_nearest(groups, shard, query, deadline).await;
         if read.is_some() {
             return Ok(read);
         }
     }
-    Ok(None)
+    if is_stalled { own().await } else { Ok(None) }
 }
 
 /// Reads from the nearest other node that has a replica of `shard` and answers.
