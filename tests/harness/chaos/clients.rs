@@ -65,6 +65,7 @@ impl Clients {
         cluster: &Cluster,
         users: usize,
         retry_window: RetryWindow,
+        is_mixed: bool,
         seed: u64,
     ) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -118,6 +119,11 @@ impl Clients {
         clients.writers.spawn(conversations);
         // Late, because the devices above give up if their first upload waits too long.
         clients.writers.spawn(send_large(large, Arc::clone(&clients.is_stopped)));
+
+        // The other clients check the rules of a finalized cluster.
+        if is_mixed {
+            return Ok(clients);
+        }
         let is_stopped = Arc::clone(&clients.is_stopped);
         let is_stopped = move || is_stopped.load(Ordering::SeqCst);
         let backends = Backends {

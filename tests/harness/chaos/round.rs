@@ -96,7 +96,9 @@ impl<'a> Round<'a> {
         if is_authenticated {
             cluster.recorder().event(AUTHENTICATED, None, "");
         }
-        let clients = Clients::start(&cluster, USERS, retry_window, rng.next_u64()).await?;
+        let is_mixed = options.mix_with.is_some();
+        let clients =
+            Clients::start(&cluster, USERS, retry_window, is_mixed, rng.next_u64()).await?;
         clients.progress(PROGRESS, READY_LIMIT).await?;
         let url = format!("{}{}", cluster.admin(NodeId(1)), path::FAILPOINTS);
         let has_failpoints = Http::default().request(Method::GET, &url).await?.status.is_success();
