@@ -149,6 +149,11 @@ impl Publisher {
         device: DeviceId,
         list: Option<&PinnedDeviceList>,
     ) -> Result<(), WriteError> {
+        // Whichever installation has an id that is not on the list is unlisted.
+        if list.is_some_and(|list| ListChange::Remove(device).is_done(list)) {
+            return Ok(own_list::remove_registration(&self.core, device).await?);
+        }
+
         let Some(user) = status::unchecked_own_user(&self.core).await? else { return Ok(()) };
         let Some(shown) = user.devices.iter().find(|shown| shown.device == device) else {
             return Ok(());

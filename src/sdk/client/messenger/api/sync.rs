@@ -196,7 +196,12 @@ impl Messenger {
 
         // The servers take a key only from a device that they know, and a restore may have lost it.
         Box::pin(self.publish()).await?;
-        self.agree_on_access_key().await
+
+        // That has uploaded the key, unless it met an error that it does not report.
+        if self.transaction(|step| step.tx.own_state()).await?.next_key.is_some() {
+            self.agree_on_access_key().await?;
+        }
+        Ok(())
     }
 
     /// Makes sure that the device is registered and can send. Does not wait until the prekey pools

@@ -113,10 +113,10 @@ async fn the_round_trips_of_the_other_calls() {
         ("safety_number", 1),
         ("devices", 1),
         ("rotate_signed_prekey", 2),
-        ("rotate_access_key", 4),
+        ("rotate_access_key", 3),
         ("add_device", 4),
         ("sync", 3),
-        ("remove_device", 7),
+        ("remove_device", 6),
         ("block", 0),
         ("log_out", 2),
     ];
@@ -161,9 +161,6 @@ async fn stale_nodes_cannot_hide_a_registration_from_its_removal() {
             user.as_of = Some(as_of);
         }));
     }
-    assert!(phone.remove_device(2).await.unwrap_err().is_retryable());
-
-    regions.node(Region::Asia).be_honest();
     phone.remove_device(2).await.unwrap();
     assert_eq!(world.server.user("alice").devices.len(), 1);
 }
