@@ -363,7 +363,7 @@ impl Applier {
         // checksum.
         self.header.applied = Some(entry.log_id);
         self.header.origin = self.integrity.origin();
-        self.header.checksum.update(&Records(&self.store.read()), &effect.changes)?;
+        self.header.checksum.update(&Records(&self.store.read_once()), &effect.changes)?;
         self.store.commit(&effect.changes.0, &encode_header(&self.header)?)?;
         if let Some(applied) = self.header.checksum_at() {
             self.integrity.record(applied);

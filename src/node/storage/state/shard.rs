@@ -55,18 +55,27 @@ impl ShardStore {
     /// Opens a reader of the current state, which blocks commits: use it only for a few reads. The
     /// thread must not commit while it holds the reader.
     pub fn read(&self) -> ShardReader<'_> {
-        ShardReader {
-            shard: &self.shard,
-            current: self.shard.current.read(),
-            is_memory_only: false,
-        }
+        self.reader(self.shard.current.read(), OnMiss::ReadAndCache)
+    }
+
+    /// Like [`read`](Self::read), for records that are about to be replaced or deleted. They would
+    /// only push others out of the cache.
+    pub fn read_once(&self) -> ShardReader<'_> {
+        self.reader(self.shard.current.read(), OnMiss::Read)
     }
 
     /// Like [`read`](Self::read), but never waits for the disk: the reader fails with
     /// [`EngineError::NotCached`] instead. `None` while a writer is active or waiting.
     pub fn read_cached(&self) -> Option<ShardReader<'_>> {
-        let current = self.shard.current.try_read()?;
-        Some(ShardReader { shard: &self.shard, current, is_memory_only: true })
+        Some(self.reader(self.shard.current.try_read()?, OnMiss::Fail))
+    }
+
+    fn reader<'a>(
+        &'a self,
+        current: RwLockReadGuard<'a, Current>,
+        on_miss: OnMiss,
+    ) -> ShardReader<'a> {
+        ShardReader { shard: &self.shard, current, on_miss }
     }
 
     /// Applies the changes, at most one per key, and replaces the header, atomically. They are in
@@ -222,7 +231,15 @@ impl ShardStore {
 pub struct ShardReader<'a> {
     shard: &'a Shard,
     current: RwLockReadGuard<'a, Current>,
-    is_memory_only: bool,
+    on_miss: OnMiss,
+}
+
+/// What a reader does about a record that is not in memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnMiss {
+    Fail,
+    Read,
+    ReadAndCache,
 }
 
 impl ShardReader<'_> {
@@ -251,11 +268,13 @@ impl ShardReader<'_> {
             return Ok(Some(read(&value)));
         }
 
-        if self.is_memory_only {
+        if self.on_miss == OnMiss::Fail {
             return Err(EngineError::NotCached);
         }
         let value = generation.keyspace.get(&key::record(key))?;
-        if let Some(value) = &value {
+        if let Some(value) = &value
+            && self.on_miss == OnMiss::ReadAndCache
+        {
             self.shard.cache.insert(generation.id, key, value);
         }
         Ok(value.as_deref().map(read))

@@ -403,6 +403,7 @@ fn a_reader_of_the_cache_does_not_mistake_a_record_on_disk_for_a_missing_one() {
     }
     let cached = |n| store.read_cached().unwrap().get(&[n]);
     assert_eq!(cached(2).unwrap(), Some(vec![2]), "it is in the memtable");
+    assert_eq!(store.read_once().get(&[1]).unwrap(), Some(vec![1]));
     assert!(matches!(cached(1), Err(EngineError::NotCached)));
     store.read().get(&[1]).unwrap();
     assert_eq!(cached(1).unwrap(), Some(vec![1]));

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCounter, Slice};
 use parking_lot::Mutex;
 
+use super::families::Families;
 use super::files::{self, reading};
 use super::sizes::Sizes;
 use super::value_log::{Appender, Entry, OpenFiles, Pointer, ValueFile, ValueFiles, ValueLog};
@@ -80,6 +81,7 @@ pub(super) struct Store {
     pub(super) sizes: Sizes,
     /// Held for a whole batch, so that no table and no snapshot has only a part of one.
     writer: Mutex<Writer>,
+    families: Mutex<Families>,
 }
 
 struct Writer {
@@ -103,7 +105,7 @@ impl Store {
         let (values, appender) =
             ValueLog::open(dir, file_list, open_files, sizes.value_file_min_bytes)?;
         let writer = Mutex::new(Writer { sequence, appender });
-        let store = Self { lsm, values, sizes, writer };
+        let store = Self { lsm, values, sizes, writer, families: Mutex::default() };
 
         // The lists differ if a value file is missing or shorter than it should be.
         if store.values.files().encode() != file_list {
@@ -156,6 +158,7 @@ impl Store {
         for (key, value) in changes {
             let stored = match value {
                 Some(value) if value.len() >= SEPARATED_MIN_BYTES => {
+                    self.families.lock().note_pointer(&key);
                     Some(Stored::Separated(writer.appender.append(&key, value)?))
                 }
                 small => small.map(Stored::Inline),
@@ -285,12 +288,20 @@ impl Pointers {
         &mut self,
         store: &Store,
     ) -> Result<Option<Vec<(Slice, Pointer)>>, EngineError> {
-        let stored = store.stored_in(&self.next_key, FILE_LIST_KEY, store.sizes.scan_keys)?;
-        let Some((last_key, _)) = stored.last() else { return Ok(None) };
+        let from = store.families.lock().next_candidate(&self.next_key).map(<[u8]>::to_vec);
+        let Some(from) = from else { return Ok(None) };
+        let stored = store.stored_in(&from, FILE_LIST_KEY, store.sizes.scan_keys)?;
+        let Some((last_key, _)) = stored.last() else {
+            store.families.lock().note_end_of_scan();
+            return Ok(None);
+        };
         self.next_key = [last_key, &[0][..]].concat();
 
         let pointer = |(key, stored): (Slice, Slice)| Some((key, Stored::pointer_in(&stored)?));
-        Ok(Some(stored.into_iter().filter_map(pointer).collect()))
+        let pointers = Vec::from_iter(stored.into_iter().filter_map(pointer));
+        let mut families = store.families.lock();
+        pointers.iter().for_each(|(key, _)| families.note_pointer(key));
+        Ok(Some(pointers))
     }
 }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::garbage::Collector;
-use super::store::{SEPARATED_MIN_BYTES, Store};
+use super::store::{Pointers, SEPARATED_MIN_BYTES, Store};
 use super::*;
 use crate::disk::DiskSpace;
 use crate::state::Record;
@@ -207,6 +207,32 @@ fn collect(store: &Store, percent: u64, pinned: Option<u32>) -> Result<u64, Engi
         peak = peak.max(values_on_disk(store.dir()));
     }
     Ok(peak)
+}
+
+#[test]
+fn after_one_whole_scan_the_next_skip_the_kinds_of_records_that_are_all_small() {
+    let write = |store: &Store, kind: u8, keys: u8, bytes: usize| {
+        let value = vec![0; bytes];
+        store.apply((0..keys).map(|key| (vec![1, kind, key], Some(&value[..])))).unwrap();
+    };
+    let batches_and_pointers = |store: &Store| {
+        let mut pointers = Pointers::default();
+        let batches = Vec::from_iter(std::iter::from_fn(|| pointers.next_batch(store).unwrap()));
+        (batches.len(), batches.concat().len())
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path()).unwrap();
+    write(&store, 1, 160, 0);
+    write(&store, 2, 1, SEPARATED_MIN_BYTES);
+    write(&store, 3, 159, 0);
+    store.flush().unwrap();
+    drop(store);
+
+    let store = open_store(dir.path()).unwrap();
+    assert_eq!(batches_and_pointers(&store), (320 / SIZES.scan_keys, 1));
+    assert_eq!(batches_and_pointers(&store), (1, 1));
+    write(&store, 4, 2, SEPARATED_MIN_BYTES);
+    assert_eq!(batches_and_pointers(&store), (2, 3));
 }
 
 #[test]
