@@ -1,15 +1,17 @@
 //! Adapts the state engine to the state machine of `oncekey-state-machine`.
 
 use oncekey_state_machine::{
-    VerifiedScan,
+    Kind, VerifiedScan,
     state::{ReadFault, Record, StateRead, StateScan},
 };
-use oncekey_storage::state::{EngineError, ShardReader, ShardStore, ShardView};
+use oncekey_storage::state::{EngineError, ShardReader, ShardStore, ShardView, TINY_KIND};
 
 use crate::{
     environment::fault::BoxError,
     replication::codec::{StateHeader, decode_header},
 };
+
+const _: () = assert!(Kind::UsedKey as u8 == TINY_KIND, "the engine must know the used keys");
 
 /// Lets the state machine read from a [`ShardReader`] or a [`ShardView`].
 pub(crate) struct Records<'a, R>(pub(crate) &'a R);

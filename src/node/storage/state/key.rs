@@ -1,6 +1,8 @@
 //! The layout of a keyspace: the store's own keys begin with 0, and the keys of the caller's
 //! records with 1.
 
+use std::ops::Range;
+
 /// The key of the shard's *header*, which names the last applied log entry.
 pub(super) const HEADER: &[u8] = b"\x00header";
 
@@ -10,6 +12,13 @@ pub(super) const HEADER: &[u8] = b"\x00header";
 pub(super) const INSTALLED: &[u8] = b"\x00installed";
 
 const RECORD_PREFIX: u8 = 1;
+
+/// The first byte of the records that are tiny, and so many that garbage collection must not read
+/// them: 100 million would take it over half a minute.
+pub const TINY_KIND: u8 = 7;
+
+/// The keys of those records. Their values are never in the value log.
+pub(super) const TINY: Range<&[u8]> = &[RECORD_PREFIX, TINY_KIND]..&[RECORD_PREFIX, TINY_KIND + 1];
 
 /// A key that sorts after the keys of all records.
 pub(super) const END: &[u8] = &[RECORD_PREFIX + 1];

@@ -38,6 +38,7 @@ use self::cache::RecordCache;
 use self::engine::Engine;
 pub use self::engine::{Change, FileCheck, Record, StateTimes};
 pub use self::error::EngineError;
+pub use self::key::TINY_KIND;
 pub use self::kind::EngineKind;
 pub use self::memory::MemoryState;
 use self::shard::Shard;

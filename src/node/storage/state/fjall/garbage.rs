@@ -9,8 +9,10 @@
 //! The count only selects the files. Each entry is looked up again before it is dropped, so writes
 //! may go on meanwhile, and nothing about a collection has to survive a crash.
 //!
-//! The collector works in short steps, which alternate with compactions. However much garbage a
-//! split has left, it needs free space only for the live entries of one file.
+//! Deleting a file takes a flush, and every few flushes, however small, cause a compaction of a
+//! whole level. So the files of one count are deleted together, unless the disk is short of space.
+//! Then the collector needs room only for the live entries of one file, however much garbage a
+//! split has left. It works in short steps, which alternate with compactions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,7 +99,10 @@ impl Collector {
             Some(Task::Rewrite { number, source }) => self.rewrite(store, space, number, source)?,
             None => {
                 self.task = self.next_task(store, space, pinned)?;
-                return Ok(self.task.is_some());
+                let can_wait =
+                    matches!(self.task, Some(Task::Rewrite { .. })) && !space.is_under_pressure();
+                let has_deleted = !can_wait && store.delete_retired_files()?;
+                return Ok(self.task.is_some() || has_deleted);
             }
         }
         Ok(true)
@@ -156,7 +161,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Takes one step of rewriting the file `number`: relocates a batch of its entries, or deletes
+    /// Takes one step of rewriting the file `number`: relocates a batch of its entries, or retires
     /// the file when none are left.
     fn rewrite(
         &mut self,
@@ -174,7 +179,7 @@ impl Collector {
             counted.garbage += store.relocate(&entries)?;
             self.task = Some(Task::Rewrite { number, source });
         } else {
-            store.delete_file(&counted.file)?;
+            store.retire_file(&counted.file);
             self.files.remove(&number);
         }
         Ok(())

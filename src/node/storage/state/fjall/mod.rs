@@ -11,7 +11,6 @@
 //! The manifest's format, and the calls that pin the tables of a snapshot, are undocumented. That
 //! is why `Cargo.toml` names an exact version.
 
-mod families;
 mod files;
 mod garbage;
 #[cfg(test)]

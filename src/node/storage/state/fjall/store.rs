@@ -15,12 +15,11 @@ use std::sync::Arc;
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCounter, Slice};
 use parking_lot::Mutex;
 
-use super::families::Families;
 use super::files::{self, reading};
 use super::sizes::Sizes;
 use super::value_log::{Appender, Entry, OpenFiles, Pointer, ValueFile, ValueFiles, ValueLog};
 use crate::state::engine::{ChangeRef, Reader};
-use crate::state::{EngineError, Record};
+use crate::state::{EngineError, Record, key};
 
 /// Values of this size and larger are in the value log. An account record is usually smaller, so a
 /// fetch reads it directly from the tree. A record of eight X25519 prekeys with signatures is
@@ -81,12 +80,13 @@ pub(super) struct Store {
     pub(super) sizes: Sizes,
     /// Held for a whole batch, so that no table and no snapshot has only a part of one.
     writer: Mutex<Writer>,
-    families: Mutex<Families>,
 }
 
 struct Writer {
     sequence: SequenceNumberCounter,
     appender: Appender,
+    /// Value files that the next flush deletes.
+    emptied: Vec<Arc<ValueFile>>,
 }
 
 impl Store {
@@ -104,8 +104,8 @@ impl Store {
         let file_list = file_list.as_deref().unwrap_or_default();
         let (values, appender) =
             ValueLog::open(dir, file_list, open_files, sizes.value_file_min_bytes)?;
-        let writer = Mutex::new(Writer { sequence, appender });
-        let store = Self { lsm, values, sizes, writer, families: Mutex::default() };
+        let writer = Mutex::new(Writer { sequence, appender, emptied: Vec::new() });
+        let store = Self { lsm, values, sizes, writer };
 
         // The lists differ if a value file is missing or shorter than it should be.
         if store.values.files().encode() != file_list {
@@ -157,8 +157,9 @@ impl Store {
         let mut batch = Vec::new();
         for (key, value) in changes {
             let stored = match value {
-                Some(value) if value.len() >= SEPARATED_MIN_BYTES => {
-                    self.families.lock().note_pointer(&key);
+                Some(value)
+                    if value.len() >= SEPARATED_MIN_BYTES && !key::TINY.contains(&&key[..]) =>
+                {
                     Some(Stored::Separated(writer.appender.append(&key, value)?))
                 }
                 small => small.map(Stored::Inline),
@@ -193,7 +194,11 @@ impl Store {
 
         self.lsm.rotate_memtable();
         match self.lsm.flush(&self.lsm.get_flush_lock(), LATEST) {
-            Ok(_) => Ok(()),
+            Ok(_) => {
+                // Before the flush, a crash could have brought back old pointers into these files.
+                writer.emptied.drain(..).for_each(|file| file.mark_obsolete());
+                Ok(())
+            }
             Err(lsm_tree::Error::Io(error)) if error.kind() != io::ErrorKind::NotFound => {
                 Err(EngineError::io(self.dir())(error))
             }
@@ -247,14 +252,21 @@ impl Store {
         Ok(in_use)
     }
 
-    /// Deletes a sealed `file` whose entries have all been [relocated](Self::relocate).
-    pub(super) fn delete_file(&self, file: &ValueFile) -> Result<(), EngineError> {
+    /// Has the next flush delete a sealed `file` whose entries have all been
+    /// [relocated](Self::relocate).
+    pub(super) fn retire_file(&self, file: &Arc<ValueFile>) {
         let mut writer = self.writer.lock();
         writer.appender.remove(file);
-        // Flush before the file goes. Otherwise a crash could bring back old pointers into it.
-        self.flush_locked(&mut writer)?;
-        file.mark_obsolete();
-        Ok(())
+        writer.emptied.push(Arc::clone(file));
+    }
+
+    /// Flushes if that deletes files, and returns whether it has.
+    pub(super) fn delete_retired_files(&self) -> Result<bool, EngineError> {
+        let mut writer = self.writer.lock();
+        if writer.emptied.is_empty() {
+            return Ok(false);
+        }
+        self.flush_locked(&mut writer).map(|()| true)
     }
 
     pub(super) fn snapshot(&self) -> Box<dyn Reader> {
@@ -288,20 +300,14 @@ impl Pointers {
         &mut self,
         store: &Store,
     ) -> Result<Option<Vec<(Slice, Pointer)>>, EngineError> {
-        let from = store.families.lock().next_candidate(&self.next_key).map(<[u8]>::to_vec);
-        let Some(from) = from else { return Ok(None) };
-        let stored = store.stored_in(&from, FILE_LIST_KEY, store.sizes.scan_keys)?;
-        let Some((last_key, _)) = stored.last() else {
-            store.families.lock().note_end_of_scan();
-            return Ok(None);
-        };
+        let from =
+            if key::TINY.contains(&&self.next_key[..]) { key::TINY.end } else { &self.next_key };
+        let stored = store.stored_in(from, FILE_LIST_KEY, store.sizes.scan_keys)?;
+        let Some((last_key, _)) = stored.last() else { return Ok(None) };
         self.next_key = [last_key, &[0][..]].concat();
 
         let pointer = |(key, stored): (Slice, Slice)| Some((key, Stored::pointer_in(&stored)?));
-        let pointers = Vec::from_iter(stored.into_iter().filter_map(pointer));
-        let mut families = store.families.lock();
-        pointers.iter().for_each(|(key, _)| families.note_pointer(key));
-        Ok(Some(pointers))
+        Ok(Some(stored.into_iter().filter_map(pointer).collect()))
     }
 }
 

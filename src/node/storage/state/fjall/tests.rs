@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use lsm_tree::{Config, SequenceNumberCounter};
+use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -9,8 +9,8 @@ use super::garbage::Collector;
 use super::store::{Pointers, SEPARATED_MIN_BYTES, Store};
 use super::*;
 use crate::disk::DiskSpace;
-use crate::state::Record;
 use crate::state::engine::Reader;
+use crate::state::{Record, TINY_KIND, key};
 
 pub(super) const ID: KeyspaceId = KeyspaceId { shard: oncekey_types::ShardId(0), generation: 1 };
 
@@ -210,29 +210,17 @@ fn collect(store: &Store, percent: u64, pinned: Option<u32>) -> Result<u64, Engi
 }
 
 #[test]
-fn after_one_whole_scan_the_next_skip_the_kinds_of_records_that_are_all_small() {
-    let write = |store: &Store, kind: u8, keys: u8, bytes: usize| {
-        let value = vec![0; bytes];
-        store.apply((0..keys).map(|key| (vec![1, kind, key], Some(&value[..])))).unwrap();
-    };
-    let batches_and_pointers = |store: &Store| {
-        let mut pointers = Pointers::default();
-        let batches = Vec::from_iter(std::iter::from_fn(|| pointers.next_batch(store).unwrap()));
-        (batches.len(), batches.concat().len())
-    };
+fn a_scan_for_pointers_skips_the_tiny_records() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path()).unwrap();
-    write(&store, 1, 160, 0);
-    write(&store, 2, 1, SEPARATED_MIN_BYTES);
-    write(&store, 3, 159, 0);
-    store.flush().unwrap();
-    drop(store);
+    let value = [0; SEPARATED_MIN_BYTES];
+    for (kind, keys) in [(TINY_KIND - 1, 2), (TINY_KIND, 200), (TINY_KIND + 1, 3)] {
+        store.apply((0..keys).map(|n| (key::record(&[kind, n]), Some(&value[..])))).unwrap();
+    }
 
-    let store = open_store(dir.path()).unwrap();
-    assert_eq!(batches_and_pointers(&store), (320 / SIZES.scan_keys, 1));
-    assert_eq!(batches_and_pointers(&store), (1, 1));
-    write(&store, 4, 2, SEPARATED_MIN_BYTES);
-    assert_eq!(batches_and_pointers(&store), (2, 3));
+    let mut pointers = Pointers::default();
+    let batches = std::iter::from_fn(|| pointers.next_batch(&store).unwrap());
+    assert_eq!(Vec::from_iter(batches.map(|batch| batch.len())), [2, 3]);
 }
 
 #[test]
@@ -251,6 +239,17 @@ fn the_garbage_of_a_split_is_collected_with_room_for_half_a_file() {
     let store = store_without(dir.path(), (0..44).step_by(2));
     assert!(collect(&store, 98, None).unwrap() <= 44 + 6);
     assert_eq!(values_on_disk(dir.path()), 22);
+}
+
+#[test]
+fn a_collection_of_several_files_takes_one_flush_unless_space_is_short() {
+    for (percent, flushes) in [(50, 1), (76, 4)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_without(dir.path(), (0..44).step_by(2));
+        let before = store.lsm.table_count();
+        collect(&store, percent, None).unwrap();
+        assert_eq!((store.lsm.table_count() - before, values_on_disk(dir.path())), (flushes, 22));
+    }
 }
 
 #[test]
