@@ -13,6 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use oncekey_api::Problem;
 use oncekey_raft::environment::Blocking;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, oneshot},
     time::{Instant, sleep},
@@ -23,6 +24,9 @@ use crate::http::reply::internal;
 /// The longest pause of [`PacedWorkers`] after a job. If a job was slow because its device's
 /// signatures are expensive to check, a longer pause would only delay the jobs behind it further.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// How long after its last fetch a node counts as being in use.
+const IN_USE_FOR: Duration = Duration::from_secs(60);
 
 /// A queue for one kind of work.
 pub(crate) struct Workers {
@@ -66,31 +70,45 @@ impl Workers {
     }
 }
 
-/// A queue for bulk work that must leave room for other requests. It uses half of the cores, and
-/// after each job a worker pauses for half as long as the job took, up to [`PAUSE_MAX`].
+/// A queue for bulk work that must leave room for fetches. While there are any, it uses half of the
+/// cores, and after each job a worker pauses for half as long as the job took, up to [`PAUSE_MAX`].
 ///
 /// When other requests compete for the cores, jobs take longer and so do the pauses, so the queue
 /// backs off by itself. A limit on concurrent requests would instead make the pace depend on the
 /// latency between the nodes.
 pub(crate) struct PacedWorkers {
     blocking: Blocking,
+    /// One for each core. A paced job takes two.
     permits: Arc<Semaphore>,
+    /// The number of fetches at the last job, and when a job has last seen it grow.
+    fetches: Mutex<(u64, Option<Instant>)>,
 }
 
 impl PacedWorkers {
     pub(crate) fn new(blocking: &Blocking) -> Self {
-        let permits = Arc::new(Semaphore::new(blocking.parallelism().div_ceil(2)));
-        Self { blocking: blocking.clone(), permits }
+        let permits = Arc::new(Semaphore::new(blocking.parallelism().next_multiple_of(2)));
+        Self { blocking: blocking.clone(), permits, fetches: Mutex::default() }
     }
 
-    /// Waits for a free worker, and runs `work` on a blocking thread. The result is returned at
-    /// once; the pause delays only the next job.
-    pub(crate) async fn run<T, F>(&self, work: F) -> Result<T, Problem>
+    fn is_in_use(&self, fetches: u64) -> bool {
+        let (known, grown) = &mut *self.fetches.lock();
+        if fetches > *known {
+            (*known, *grown) = (fetches, Some(Instant::now()));
+        }
+        grown.is_some_and(|at| at.elapsed() < IN_USE_FOR)
+    }
+
+    /// Waits for a free worker, and runs `work` on a blocking thread. `fetches` is how many this
+    /// node has answered so far. The result is returned at once; the pause delays only the next
+    /// job.
+    pub(crate) async fn run<T, F>(&self, fetches: u64, work: F) -> Result<T, Problem>
     where
         T: Send + 'static,
         F: FnOnce() -> Result<T, Problem> + Send + 'static,
     {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| internal())?;
+        let is_paced = self.is_in_use(fetches);
+        let permit = Arc::clone(&self.permits).acquire_many_owned(1 + u32::from(is_paced));
+        let permit = permit.await.map_err(|_| internal())?;
         let blocking = self.blocking.clone();
         let (done, result) = oneshot::channel();
 
@@ -98,7 +116,9 @@ impl PacedWorkers {
         tokio::spawn(async move {
             let began = Instant::now();
             let _ = done.send(blocking.compute(work).await);
-            sleep(PAUSE_MAX.min(began.elapsed() / 2)).await;
+            if is_paced {
+                sleep(PAUSE_MAX.min(began.elapsed() / 2)).await;
+            }
             drop(permit);
         });
 
@@ -123,14 +143,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn paced_work_takes_a_third_of_the_cores() {
+    async fn paced_work_takes_a_third_of_the_cores_while_there_are_fetches() {
         let work_time = Duration::from_millis(10);
         let blocking = Blocking::Inline(Arc::new(move |_| sleep(work_time).boxed()));
         let workers = PacedWorkers::new(&blocking);
-        let began = Instant::now();
-        let jobs = (0..100 * blocking.parallelism()).map(|_| workers.run(|| Ok(())));
-        try_join_all(jobs).await.unwrap();
+        let time_of_jobs = async |fetches| {
+            let began = Instant::now();
+            let jobs = (0..100 * blocking.parallelism()).map(|_| workers.run(fetches, || Ok(())));
+            try_join_all(jobs).await.unwrap();
+            began.elapsed()
+        };
+
+        assert_eq!(time_of_jobs(0).await, 100 * work_time);
         // Nobody waits for the last pause.
-        assert_eq!(began.elapsed(), 300 * work_time - work_time / 2);
+        assert_eq!(time_of_jobs(1).await, 300 * work_time - work_time / 2);
+        sleep(IN_USE_FOR).await;
+        assert_eq!(time_of_jobs(1).await, 100 * work_time);
     }
 }

@@ -103,7 +103,7 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
         let body = keys::PublishKeys { epoch: Some(epoch), ..body };
         publish::command(author, mode, identity_key, body, now)
     };
-    app.imports.run(check).await
+    app.imports.run(app.metrics.fetches.fresh.total(), check).await
 }
 
 /// Identifies the keys of an import. Another export may order its fields or encode its keys
