@@ -8,9 +8,9 @@
 //! A flush syncs the value log before it writes a table, so no durable pointer leads to a value
 //! that is not durable.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{io, mem};
 
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCounter, Slice};
 use parking_lot::Mutex;
@@ -85,8 +85,8 @@ pub(super) struct Store {
 struct Writer {
     sequence: SequenceNumberCounter,
     appender: Appender,
-    /// Value files that the next flush deletes.
-    emptied: Vec<Arc<ValueFile>>,
+    /// Value files that are no longer listed, but not yet deleted.
+    retired: Vec<Arc<ValueFile>>,
 }
 
 impl Store {
@@ -104,7 +104,7 @@ impl Store {
         let file_list = file_list.as_deref().unwrap_or_default();
         let (values, appender) =
             ValueLog::open(dir, file_list, open_files, sizes.value_file_min_bytes)?;
-        let writer = Mutex::new(Writer { sequence, appender, emptied: Vec::new() });
+        let writer = Mutex::new(Writer { sequence, appender, retired: Vec::new() });
         let store = Self { lsm, values, sizes, writer };
 
         // The lists differ if a value file is missing or shorter than it should be.
@@ -194,11 +194,7 @@ impl Store {
 
         self.lsm.rotate_memtable();
         match self.lsm.flush(&self.lsm.get_flush_lock(), LATEST) {
-            Ok(_) => {
-                // Before the flush, a crash could have brought back old pointers into these files.
-                writer.emptied.drain(..).for_each(|file| file.mark_obsolete());
-                Ok(())
-            }
+            Ok(_) => Ok(()),
             Err(lsm_tree::Error::Io(error)) if error.kind() != io::ErrorKind::NotFound => {
                 Err(EngineError::io(self.dir())(error))
             }
@@ -252,21 +248,26 @@ impl Store {
         Ok(in_use)
     }
 
-    /// Has the next flush delete a sealed `file` whose entries have all been
-    /// [relocated](Self::relocate).
+    /// Gives up a sealed `file` whose entries have all been [relocated](Self::relocate).
     pub(super) fn retire_file(&self, file: &Arc<ValueFile>) {
         let mut writer = self.writer.lock();
         writer.appender.remove(file);
-        writer.emptied.push(Arc::clone(file));
+        writer.retired.push(Arc::clone(file));
     }
 
-    /// Flushes if that deletes files, and returns whether it has.
+    /// Deletes the retired files, and returns whether there were any.
     pub(super) fn delete_retired_files(&self) -> Result<bool, EngineError> {
         let mut writer = self.writer.lock();
-        if writer.emptied.is_empty() {
+        if writer.retired.is_empty() {
             return Ok(false);
         }
-        self.flush_locked(&mut writer).map(|()| true)
+
+        // Flush before the files go. Otherwise a crash could bring back old pointers into them.
+        self.flush_locked(&mut writer)?;
+        let retired = mem::take(&mut writer.retired);
+        drop(writer);
+        retired.iter().for_each(|file| file.mark_obsolete());
+        Ok(true)
     }
 
     pub(super) fn snapshot(&self) -> Box<dyn Reader> {
