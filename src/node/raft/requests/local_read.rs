@@ -52,7 +52,8 @@ pub(crate) async fn read_any(
     let own = async || timeout_at(deadline, read_own(groups, query)).await.unwrap_or(Ok(None));
 
     // A replica whose disk hangs comes last, or every request would wait until its deadline.
-    let is_stalled = likely_owner.group.alarm() == Some(GroupAlarm::StateStalled);
+    let alarm = likely_owner.group.alarm();
+    let is_stalled = matches!(alarm, Some(GroupAlarm::LogStalled | GroupAlarm::StateStalled));
     if !is_stalled && let Some(read) = own().await? {
         return Ok(Some(read));
     }

@@ -108,17 +108,19 @@ async fn a_follower_whose_disks_hang_passes_on_the_reply_of_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_state_is_stalled_reads_the_nearest_other_replica() {
-    let (cluster, delays) = start().await;
-    delays.lock().push((FAR, Resource::State, Instant::now() + Duration::from_secs(60)));
-    submit(&cluster.nodes[&LEADER], fetch_command(0)).await;
-    sleep(Duration::from_secs(5)).await;
+async fn a_node_whose_disk_hangs_reads_the_nearest_other_replica() {
+    for resource in [Resource::Log, Resource::State] {
+        let (cluster, delays) = start().await;
+        delays.lock().push((FAR, resource, Instant::now() + Duration::from_secs(60)));
+        submit(&cluster.nodes[&LEADER], fetch_command(0)).await;
+        sleep(Duration::from_secs(5)).await;
 
-    let query = summary(bob(), DeviceId(1));
-    let deadline = Instant::now() + round_trip(LEADER, FAR) + SLACK;
-    let read = cluster.nodes[&FAR].query_any_replica(&query, deadline).await.unwrap().unwrap();
-    let QueryResult::Summary(Some(summary)) = read.answer else { panic!("{read:?}") };
-    assert_eq!(summary.pools[0].count, KEYS - 1);
+        let query = summary(bob(), DeviceId(1));
+        let deadline = Instant::now() + round_trip(LEADER, FAR) + SLACK;
+        let read = cluster.nodes[&FAR].query_any_replica(&query, deadline).await.unwrap().unwrap();
+        let QueryResult::Summary(Some(summary)) = read.answer else { panic!("{read:?}") };
+        assert_eq!(summary.pools[0].count, KEYS - 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]
