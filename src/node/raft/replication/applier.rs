@@ -371,6 +371,9 @@ impl Applier {
 
         let ended = Instant::now();
         self.metrics.node.apply.record_duration(ended - began);
+        if effect.commands.iter().any(|command| matches!(command, Command::Fetch(_))) {
+            self.metrics.node.entries_with_fetches.increment();
+        }
         self.notify(&effect.commands, effect.decided)?;
         if let EntryResult::Outcomes(outcomes, times) = &mut effect.reply {
             *times = Some((began, ended));

@@ -75,6 +75,8 @@ pub struct NodeMetrics {
     pub entry_commands: Histogram,
     /// Microseconds to apply an entry, on leaders and followers.
     pub apply: Histogram,
+    /// Applied entries with a fetch, whichever node has answered it.
+    pub entries_with_fetches: Counter,
 }
 
 impl NodeMetrics {
@@ -85,6 +87,7 @@ impl NodeMetrics {
             signed_prekeys_expired: Counter::default(),
             entry_commands: Histogram::new(ENTRY_COMMANDS),
             apply: Histogram::of_durations(),
+            entries_with_fetches: Counter::default(),
         }
     }
 }

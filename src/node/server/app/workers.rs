@@ -25,7 +25,7 @@ use crate::http::reply::internal;
 /// signatures are expensive to check, a longer pause would only delay the jobs behind it further.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// How long after its last fetch a node counts as being in use.
+/// How long jobs are paced after one has seen a new fetch.
 const IN_USE_FOR: Duration = Duration::from_secs(60);
 
 /// A queue for one kind of work.
@@ -78,7 +78,7 @@ impl Workers {
 /// latency between the nodes.
 pub(crate) struct PacedWorkers {
     blocking: Blocking,
-    /// One for each core. A paced job takes two.
+    /// One for each core, and at least two, which is what a paced job takes.
     permits: Arc<Semaphore>,
     /// The number of fetches at the last job, and when a job has last seen it grow.
     fetches: Mutex<(u64, Option<Instant>)>,
@@ -86,7 +86,7 @@ pub(crate) struct PacedWorkers {
 
 impl PacedWorkers {
     pub(crate) fn new(blocking: &Blocking) -> Self {
-        let permits = Arc::new(Semaphore::new(blocking.parallelism().next_multiple_of(2)));
+        let permits = Arc::new(Semaphore::new(blocking.parallelism().max(2)));
         Self { blocking: blocking.clone(), permits, fetches: Mutex::default() }
     }
 
@@ -98,8 +98,8 @@ impl PacedWorkers {
         grown.is_some_and(|at| at.elapsed() < IN_USE_FOR)
     }
 
-    /// Waits for a free worker, and runs `work` on a blocking thread. `fetches` is how many this
-    /// node has answered so far. The result is returned at once; the pause delays only the next
+    /// Waits for a free worker, and runs `work` on a blocking thread. `fetches` must grow
+    /// with each fetch. The result is returned at once; the pause delays only the next
     /// job.
     pub(crate) async fn run<T, F>(&self, fetches: u64, work: F) -> Result<T, Problem>
     where

@@ -103,7 +103,10 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
         let body = keys::PublishKeys { epoch: Some(epoch), ..body };
         publish::command(author, mode, identity_key, body, now)
     };
-    app.imports.run(app.metrics.fetches.fresh.total(), check).await
+    // The fetches of other nodes share the log with this import.
+    let fetches =
+        app.metrics.fetches.fresh.total() + app.node.metrics().entries_with_fetches.total();
+    app.imports.run(fetches, check).await
 }
 
 /// Identifies the keys of an import. Another export may order its fields or encode its keys
