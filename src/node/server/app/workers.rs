@@ -98,9 +98,8 @@ impl PacedWorkers {
         grown.is_some_and(|at| at.elapsed() < IN_USE_FOR)
     }
 
-    /// Waits for a free worker, and runs `work` on a blocking thread. `fetches` must grow
-    /// with each fetch. The result is returned at once; the pause delays only the next
-    /// job.
+    /// Waits for a free worker, and runs `work` on a blocking thread. `fetches` must grow with each
+    /// fetch. The result is returned at once; the pause delays only the next job.
     pub(crate) async fn run<T, F>(&self, fetches: u64, work: F) -> Result<T, Problem>
     where
         T: Send + 'static,
