@@ -206,9 +206,11 @@ impl Groups {
         let state = self.membership.state();
         let Some(placement) = state.shards.get(&shard) else { return Vec::new() };
 
-        let mut paths = Vec::from_iter(self.liveness.peers().paths());
+        let peers = self.liveness.peers();
+        let is_healthy = |node| peers.fitness(node).is_some_and(|fitness| fitness.is_healthy());
+        let mut paths = Vec::from_iter(peers.paths());
         paths.retain(|(node, _)| placement.current.contains(*node));
-        paths.sort_by_key(|(_, path)| path.round_trip);
+        paths.sort_by_key(|(node, path)| (!is_healthy(*node), path.round_trip));
         paths.into_iter().map(|(node, _)| node).collect()
     }
 
