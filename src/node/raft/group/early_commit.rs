@@ -34,7 +34,8 @@
 //! records each entry before it announces it, and its [read index](crate::group::read_index) and
 //! its read points include [that entry](Group::announced). A restart loses the record, but also
 //! ends the leadership. Announcements go to all followers, so that none has to wait for the
-//! leader's commit before it reads.
+//! leader's commit before it reads. Any replica can treat the leader's own commit like an
+//! announcement, and gets it with its read index.
 
 use std::sync::{Arc, Weak};
 
@@ -92,6 +93,11 @@ impl Group {
     /// known before a later announcement commits it.
     pub(crate) fn note_announcement(&self, Announce { entry, claims, .. }: Announce) {
         self.applier.claims.place(entry, claims);
+        self.note_committable(entry);
+    }
+
+    /// Notes an `entry` that its leader has announced to this node, or has already committed.
+    pub(crate) fn note_committable(&self, entry: LogId) {
         let mut known = self.early_commit.lock();
         known.synced_by_leader = known.synced_by_leader.max(Some(entry));
         drop(known);

@@ -38,6 +38,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use oncekey_state_machine::codec::appended;
 use oncekey_types::{LogIndex, NodeId, ShardId};
 use openraft::{
     RaftState, ReadPolicy,
@@ -63,6 +64,15 @@ pub(crate) struct FollowerVote {
     pub(crate) vote: Vote,
 }
 
+/// The entry that a replica must have applied before it serves a read.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadIndex {
+    pub(crate) index: LogIndex,
+    /// The leader's last commit, which spares a follower the wait for the next append.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) committed: Option<LogId>,
+}
+
 /// Asks a follower for the vote that it has now.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GetVote {
@@ -75,7 +85,7 @@ impl Group {
     pub(crate) async fn read_index(
         &self,
         asker: Option<FollowerVote>,
-    ) -> Result<LogIndex, LeaderError> {
+    ) -> Result<ReadIndex, LeaderError> {
         // What is announced later was not acknowledged before the read, and would only delay it.
         let announced = self.announced();
         let committed = match self.commit_proven_by(asker.into_iter().collect()).await {
@@ -86,7 +96,8 @@ impl Group {
                 committed = self.commit_proven_by_heartbeats() => committed?,
             },
         };
-        Ok(LogIndex(announced.map_or(committed, |announced| announced.max(committed)).index))
+        let last = announced.map_or(committed, |announced| announced.max(committed));
+        Ok(ReadIndex { index: LogIndex(last.index), committed: Some(committed) })
     }
 
     /// Waits until this leader's replica can serve a linearizable read. `asker` is as in
@@ -95,7 +106,7 @@ impl Group {
         &self,
         asker: Option<FollowerVote>,
     ) -> Result<(), LeaderError> {
-        let index = self.read_index(asker).await?;
+        let index = self.read_index(asker).await?.index;
         let applied = timeout(self.confirm_timeout(), self.applied_up_to(index)).await;
 
         // The integrity is checked last. A replica that became damaged meanwhile has skipped
@@ -104,8 +115,9 @@ impl Group {
         may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
     }
 
-    /// Sends the commit index at once, if it is beyond what a follower that wants to read knows as
-    /// `committed`. Otherwise the index would wait for the next entry, and then queue behind it.
+    /// Sends the commit index at once, if it is beyond what a follower of 0.1.0 that wants to read
+    /// knows as `committed`. Otherwise the index would wait for the next entry, and then queue
+    /// behind it.
     pub(crate) fn announce_commits_after(&self, committed: LogIndex) {
         if self.log.committed().is_some_and(|own| own.index > committed.0) {
             // If openraft's queue is full, the follower only waits a little longer.

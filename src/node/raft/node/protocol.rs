@@ -12,7 +12,7 @@ use crate::{
     group::{
         early_commit::Announce,
         error::LeaderError,
-        read_index::GetVote,
+        read_index::{GetVote, ReadIndex},
         voters::{ChangeFailure, ChangeGroup, GetApplied},
     },
     liveness::messages::{Ping, Pong},
@@ -94,7 +94,7 @@ requests! {
     14: Data, ReadReplica => Option<LocalRead>,
     15: Writes, ForwardWrite => Result<(Outcome, LogIndex), LeaderError>,
     16: Data, ReadLeader => Result<Answer, LeaderError>,
-    17: Data, GetReadIndex => Result<LogIndex, LeaderError>,
+    17: Data, GetReadIndex => Result<ReadIndex, LeaderError>,
     18: Data, AwaitChange => Option<QueryResult>,
     19: Data, GetReport => NodeReport,
     20: Control, Heartbeat => AppendResponse,

@@ -263,7 +263,9 @@ impl Started {
             GetReadIndex::KIND => request.answer(move |request: GetReadIndex| async move {
                 let group = &self.shard(request.shard)?.group;
                 let asker = request.vote.map(|vote| FollowerVote { follower: from, vote });
-                group.announce_commits_after(request.committed);
+                if request.takes_commit.is_none() {
+                    group.announce_commits_after(request.committed);
+                }
                 Ok(group.read_index(asker).await)
             }),
             ReadReplica::KIND => request.answer(|ReadReplica { shard, query }| async move {

@@ -11,7 +11,10 @@
 
 use std::time::Duration;
 
-use oncekey_state_machine::query::{Query, QueryResult};
+use oncekey_state_machine::{
+    codec::appended,
+    query::{Query, QueryResult},
+};
 use oncekey_types::{LogIndex, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -41,6 +44,9 @@ pub(crate) struct GetReadIndex {
     pub(crate) vote: Option<Vote>,
     /// The last entry that the sender knows to be committed.
     pub(crate) committed: LogIndex,
+    /// Set if the sender takes the leader's commit from the reply.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
+    pub(crate) takes_commit: Option<bool>,
 }
 
 /// Asks a voter to read linearizably for the sender, which is none.
@@ -115,8 +121,13 @@ impl FollowerRead<'_> {
     async fn read_own_replica(&self) -> Result<Answer, LeaderError> {
         let log = &self.shard.group.log;
         let committed = LogIndex(log.committed().map_or(0, |committed| committed.index));
-        let request = GetReadIndex { shard: self.shard.id(), vote: log.vote(), committed };
-        let index = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
+        let vote = log.vote();
+        let shard = self.shard.id();
+        let request = GetReadIndex { shard, vote, committed, takes_commit: Some(true) };
+        let read = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
+        if let Some(committed) = read.committed {
+            self.shard.group.note_committable(committed);
+        }
 
         // If the replica is slow or cannot answer, send the whole query to the leader as well, and
         // take whichever result comes first.
@@ -126,7 +137,7 @@ impl FollowerRead<'_> {
         };
         tokio::select! {
             biased;
-            Some(answer) = self.read_when_applied(index) => Ok(answer),
+            Some(answer) = self.read_when_applied(read.index) => Ok(answer),
             result = hedge => result,
         }
     }

@@ -57,6 +57,35 @@ async fn a_read_at_one_of_three_voters_takes_one_request_and_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_learns_of_a_commit_from_the_reply_to_its_read() {
+    const ROUNDS: u32 = 20;
+    let (cluster, continents) = Continents::start().await;
+    submit(&cluster.nodes[&NodeId(1)], register()).await;
+    sleep(Duration::from_secs(10)).await;
+
+    let query = summary(bob(), DeviceId(1));
+    let read = async |node| cluster.nodes[&node].query(&query, Instant::now() + DEADLINE).await;
+    let leader = read(NodeId(1)).await.unwrap().leader;
+    let follower = cluster.nodes.keys().copied().find(|node| *node != leader).unwrap();
+    continents.requests.lock().clear();
+    let began = Instant::now();
+    for request in 0..ROUNDS {
+        submit(&cluster.nodes[&leader], fetch_command(request)).await;
+        let asked = Instant::now();
+        read(follower).await.unwrap();
+        let took = asked.elapsed();
+        assert!(
+            took < distance::round_trip(follower, leader) + Duration::from_millis(5),
+            "{took:?}"
+        );
+    }
+
+    let requests = continents.requests.lock().clone();
+    let heartbeats = requests.iter().filter(|sent| **sent == reads::HEARTBEAT).count() as u64;
+    assert!(heartbeats <= 4 * (began.elapsed().as_secs() + 1), "{requests:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_timers_of_an_idle_node_expire_together() {
     let mut cluster = Cluster::planned(1, 100_000);
     cluster.start_with(Arc::<Continents>::default().configs(&cluster).remove(0)).await;
