@@ -29,6 +29,7 @@ use oncekey_state_machine::{
     outcome::Outcome,
     query::{Query, QueryResult},
 };
+use oncekey_tlog::vrf;
 use oncekey_types::{LogIndex, NodeId, ShardId, TimestampMs, limits};
 use parking_lot::Mutex;
 use tokio::{
@@ -114,6 +115,8 @@ pub(crate) struct App {
     pub(crate) tlog_backlog: Mutex<Option<TlogBacklog>>,
     /// The witnesses that did not cosign the last checkpoint that this node has published.
     pub(crate) missing_witnesses: Mutex<Vec<String>>,
+    /// The key from which the transparency log derives users' labels.
+    pub(crate) vrf: Option<Arc<vrf::SecretKey>>,
     pub(crate) tiles: Tiles,
     /// Throttles the warning that a proof of the transparency log could not be read.
     pub(crate) missing_proof_warning: Throttle,
@@ -188,6 +191,7 @@ impl App {
             uploads: Uploads::new(http.concurrency_max),
             request_permits: Arc::new(Semaphore::new(http.concurrency_max)),
             tlog: config.tlog.clone(),
+            vrf: config.tlog.as_ref().map(|tlog| Arc::new(tlog.secret.vrf())),
             tlog_backlog: Mutex::default(),
             missing_witnesses: Mutex::default(),
             tiles: Tiles::new(),

@@ -36,6 +36,10 @@ use crate::{
     limits::rate_limit::RequestBudgets,
 };
 
+/// Proving a user's label takes at least as long as writing this much JSON. The proofs for a
+/// request with many users would hold up an async thread for milliseconds.
+const PROOF_AS_BYTES: usize = 8 * 1024;
+
 /// Returns a user's devices and device list.
 pub(crate) async fn user(
     State(app): State<Arc<App>>,
@@ -47,7 +51,7 @@ pub(crate) async fn user(
         Caller::Identified(_) | Caller::Backend(_) => None,
         Caller::Anonymous(hash) => Some(hash),
     };
-    read(&app, &params.get("user")?, access_key, app.consistency(&uri)).await
+    read(&app, &params.get("user")?, access_key, app.consistency(&uri), 1).await
 }
 
 /// Returns the devices and device lists of several users. Each is read on its own, perhaps in
@@ -62,8 +66,9 @@ pub(crate) async fn users(
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
 
     let consistency = app.consistency(&uri);
+    let users = body.users.len();
     let reads = body.users.into_iter().map(async |user| {
-        let outcome = match read(&app, &user, None, consistency).await {
+        let outcome = match read(&app, &user, None, consistency, users).await {
             Ok(Routed(_, found)) => ReadOutcome::Found(Box::new(found)),
             Err(Rejection(problem)) => {
                 // The request as a whole succeeds, so admission will not count this failure.
@@ -97,12 +102,13 @@ pub(crate) async fn users(
 ///
 /// For an anonymous caller, `access_key` is the hash of the key that it has presented. Admission
 /// may have checked that key against a stale replica, so we compare it again with the state that
-/// answers the read.
+/// answers the read. The request reads so many `users` in all.
 async fn read(
     app: &App,
     user: &UserId,
     access_key: Option<AccessKeyHash>,
     consistency: Consistency,
+    users: usize,
 ) -> Result<Routed<user::User>, Rejection> {
     let query = Query::User { user: user.clone() };
     let has_wrong_key = |answer: &QueryResult| match answer {
@@ -115,7 +121,7 @@ async fn read(
     let finds =
         |answer: &QueryResult| !matches!(answer, QueryResult::User(None)) && !has_wrong_key(answer);
     let read = app.read_or_stale(&query, consistency, app.fetch_deadline(), finds);
-    let proof = proof(app, user);
+    let proof = proof(app, user, users);
 
     // Read the user and the proof concurrently. The log may be in another shard, which may be down.
     // So once the user is read, we wait only briefly for the proof, and then go without.
@@ -140,8 +146,12 @@ async fn read(
 }
 
 /// What the transparency log says about a user, if there is a log and its shard answers.
-async fn proof(app: &App, user: &UserId) -> Option<TlogProof> {
-    let (output, vrf) = app.tlog.as_ref()?.secret.vrf().prove(user.as_str().as_bytes());
+async fn proof(app: &App, user: &UserId, users: usize) -> Option<TlogProof> {
+    let key = Arc::clone(app.vrf.as_ref()?);
+    let name = user.clone();
+    let prove = move || Ok(key.prove(name.as_bytes()));
+    let (output, vrf) = app.json.run(users * PROOF_AS_BYTES, prove).await.ok()?;
+
     let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
     match app.node.query(&query, app.write_deadline()).await.map(|read| read.answer) {
         Ok(QueryResult::TlogProof(proof)) => proof,
