@@ -212,10 +212,13 @@ impl Publisher {
 
     /// Whether this device's user has a device with this id, either listed or registered.
     pub(crate) async fn has_device(&self, device: DeviceId) -> Result<bool, ListError> {
+        let lists = |list: PinnedDeviceList| !ListChange::Remove(device).is_done(&list);
+        if own_list::pinned(&self.core).await?.is_some_and(lists) {
+            return Ok(true);
+        }
+
         let user = status::get_own_user(&self.core).await?;
-        let lists = [own_list::parse(&self.core, &user)?, own_list::pinned(&self.core).await?];
-        let is_listed =
-            lists.iter().flatten().any(|list| !ListChange::Remove(device).is_done(list));
+        let is_listed = own_list::parse(&self.core, &user)?.is_some_and(lists);
         Ok(is_listed || user.devices.iter().any(|shown| shown.device == device))
     }
 

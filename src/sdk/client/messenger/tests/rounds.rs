@@ -116,7 +116,7 @@ async fn the_round_trips_of_the_other_calls() {
         ("rotate_access_key", 3),
         ("add_device", 4),
         ("sync", 3),
-        ("remove_device", 6),
+        ("remove_device", 5),
         ("block", 0),
         ("log_out", 2),
     ];
