@@ -40,11 +40,14 @@ fi
 export CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 # Asked to strip debug information, zig also strips the function names that backtraces show.
 [ -z "${GLIBC:-}" ] || export CARGO_PROFILE_RELEASE_STRIP=false
+# RUSTFLAGS replaces the flags of .cargo/config.toml.
+backend=
+[[ $host != x86_64-*-linux-* ]] || backend='--cfg=curve25519_dalek_backend="avx512"'
 # build RUSTFLAGS
 # With --target, the flags do not apply to build scripts. Builds with other flags would only fill
 # the usual folder.
 build() {
-  RUSTFLAGS=$1 cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
+  RUSTFLAGS="$1 $backend" cargo "${GLIBC:+zig}build" --release --locked --target "$host${GLIBC:+.$GLIBC}" \
     --target-dir "$profile/target" "${package[@]}"
 }
 
