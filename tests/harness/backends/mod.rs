@@ -252,7 +252,10 @@ impl Backend<'_> {
         for (request, mut reply) in requests.into_iter().zip(replies) {
             // Only another write can make the time in an error too early.
             for _ in 0..if is_alone { 1 } else { 2 } {
-                let Some(time) = reply.time_to_repeat() else { break };
+                let Some(mut time) = reply.time_to_repeat() else { break };
+                if matches!(&request, Request::Publish { keys, .. } if keys.replace_identity_key) {
+                    time = time.max(self.registers_from);
+                }
                 reply = self.send_and_check(vec![request.at(time)]).await?.remove(0);
             }
             ensure!(reply.time_to_repeat().is_none(), "the time in an error is refused: {reply:?}");
