@@ -291,6 +291,9 @@ impl Faults {
         if let Some(over) = self.aimed.take_if(is_over) {
             over.end(world);
         }
+        if self.plan.is_narrow {
+            self.next_aimed = now;
+        }
 
         if self.aimed.is_none() && now >= self.next_aimed {
             self.next_aimed = now + self.draw_ms(AIMED_EVERY_MS);

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use oncekey_harness::simulate::NARROW_QUORUM;
-use oncekey_types::{NodeId, UserId};
+use oncekey_types::{NodeId, ShardId, UserId};
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::{
@@ -30,6 +30,8 @@ const LATE_FOR: Duration = Duration::from_millis(1_500);
 const LATE_MAX: Duration = Duration::from_millis(200);
 /// How long the power is off.
 const DOWN: Duration = Duration::from_millis(50);
+/// How long the writes go on after the survivor is back.
+const REJOINING: Duration = Duration::from_secs(1);
 /// The longest wait for a write of a new leader is this plus [`ELECTION_ROUND_TRIPS`].
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 const ELECTION_ROUND_TRIPS: u32 = 14;
@@ -50,14 +52,18 @@ enum Phase {
         third: NodeId,
     },
     /// The victim and the third voter have yet to acknowledge a write.
-    Electing,
+    Electing {
+        victim: NodeId,
+        third: NodeId,
+    },
+    /// The survivor is back, perhaps with entries that the new leader has replaced.
+    Rejoining,
 }
 
 impl NarrowQuorum {
     /// Holds up all but one follower of the leader of `user`. Returns `None` if there is none.
     pub(crate) fn begin(world: &World, user: UserId, rng: &mut StdRng) -> Option<Self> {
-        let shard = world.node(*world.living().first()?)?.shard_of(&user);
-        let leader = world.leader_of(Some(shard))?;
+        let (shard, leader) = leader_of(world, &user)?;
         let status = world.node(leader)?.status();
         let mut others = status.shards.into_iter().find(|replica| replica.shard == shard)?.voters;
         others.retain(|voter| *voter != leader);
@@ -99,15 +105,24 @@ impl NarrowQuorum {
                 self.damages.push(outage);
 
                 *world.shared.focus.lock() = Some(Focus::new(self.user.clone(), third));
-                self.phase = Phase::Electing;
+                self.phase = Phase::Electing { victim, third };
                 self.until += ELECTION_MAX + ELECTION_ROUND_TRIPS * world.round_trip_max();
                 true
             }
-            Phase::Electing => {
-                let focus = world.shared.focus.lock();
-                !is_over && focus.as_ref().is_some_and(|focus| !focus.is_written)
+            Phase::Electing { victim, third } => {
+                let is_written = |focus: &Focus| focus.is_written;
+                if is_over || world.shared.focus.lock().as_ref().is_some_and(is_written) {
+                    // Only a write through a follower is announced.
+                    let leader = leader_of(world, &self.user).map(|(_, leader)| leader);
+                    let writer = if leader == Some(third) { victim } else { third };
+                    *world.shared.focus.lock() = Some(Focus::new(self.user.clone(), writer));
+                    self.repair(world);
+                    self.phase = Phase::Rejoining;
+                    self.until = world.now() + REJOINING;
+                }
+                true
             }
-            Phase::Late | Phase::Writing { .. } => !is_over,
+            Phase::Late | Phase::Writing { .. } | Phase::Rejoining => !is_over,
         }
     }
 
@@ -119,4 +134,9 @@ impl NarrowQuorum {
     fn repair(&mut self, world: &World) {
         self.damages.drain(..).for_each(|damage| damage.repair(world));
     }
+}
+
+fn leader_of(world: &World, user: &UserId) -> Option<(ShardId, NodeId)> {
+    let shard = world.node(*world.living().first()?)?.shard_of(user);
+    Some((shard, world.leader_of(Some(shard))?))
 }

@@ -72,6 +72,8 @@ pub(crate) struct Plan {
     pub(crate) retry_window: RetryWindow,
     /// Whether the nodes require tokens, signatures and the backend key.
     pub(crate) is_authenticated: bool,
+    /// Whether the run has one narrow quorum after another, little load, and no other faults.
+    pub(crate) is_narrow: bool,
     /// One bit for each [`Kind`] that occurs.
     pub(crate) kinds: u32,
 }
@@ -188,6 +190,7 @@ impl Plan {
             fault_every_max_ms: rng.random_range(1_500..=6_000),
             retry_window: RetryWindow::Long,
             is_authenticated: seed % 3 == 2,
+            is_narrow: false,
             recovers_first: rng.random(),
             regions: one_of(rng, [1, 2, nodes, nodes]),
         };
@@ -220,7 +223,36 @@ impl Plan {
         if plan.is_authenticated {
             plan.kinds &= !Kind::WrongClock.bit();
         }
-        plan
+
+        match seed % 16 {
+            1 => plan.narrowed(3),
+            2 => plan.narrowed(5),
+            _ => plan,
+        }
+    }
+
+    /// A mistake in an early commit shows in few narrow quorums, so some runs have nothing else.
+    fn narrowed(self, voters: u16) -> Self {
+        Self {
+            is_narrow: true,
+            kinds: Kind::NarrowQuorum.bit(),
+            nodes: voters.into(),
+            replicas: voters,
+            regions: 1,
+            round_trips_ms: (10, 40),
+            jitter_max_ms: self.jitter_max_ms.min(2),
+            loss: 0.0,
+            megabits_per_s: 20,
+            shards_first: 1,
+            shards_max: 2,
+            split_after_ms: None,
+            repair_after_ms: None,
+            quiet_users: 0,
+            large_devices: 1,
+            state_bytes: 0,
+            log_entries_max: 400,
+            ..self
+        }
     }
 
     /// The number of replicas that the operator asks for during the faults, if any. A run that
