@@ -104,6 +104,12 @@ impl Group {
         self.commit_early();
     }
 
+    /// Whether this follower has synced an entry of the leader with this `vote`, so that it can
+    /// commit what that leader names.
+    pub(crate) fn has_synced_from(&self, vote: Vote) -> bool {
+        self.early_commit.lock().synced_here.is_some_and(|here| here.leader_id == vote.leader_id)
+    }
+
     /// Notes that this follower has the log of `leader` on disk, up to the entry `last`.
     pub(super) fn note_synced(&self, leader: Vote, last: Option<LogId>) {
         let of_own_term = last.filter(|last| last.leader_id == leader.leader_id);

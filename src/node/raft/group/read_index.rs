@@ -97,7 +97,10 @@ impl Group {
             },
         };
         let last = announced.map_or(committed, |announced| announced.max(committed));
-        Ok(ReadIndex { index: LogIndex(last.index), committed: Some(committed) })
+
+        // Heartbeats may have returned the first entry of this term, which a later leader can have
+        // replaced. That is a safe read index, but no follower must commit it.
+        Ok(ReadIndex { index: LogIndex(last.index), committed: self.log.committed() })
     }
 
     /// Waits until this leader's replica can serve a linearizable read. `asker` is as in
@@ -115,7 +118,7 @@ impl Group {
         may_serve.then_some(()).ok_or(LeaderError::NotLeader { leader: None })
     }
 
-    /// Sends the commit index at once, if it is beyond what a follower of 0.1.0 that wants to read
+    /// Sends the commit index at once, if it is beyond what a follower that wants to read
     /// knows as `committed`. Otherwise the index would wait for the next entry, and then queue
     /// behind it.
     pub(crate) fn announce_commits_after(&self, committed: LogIndex) {

@@ -201,7 +201,8 @@ impl Groups {
         }
     }
 
-    /// The other nodes that have a replica of `shard` and are alive, the nearest first.
+    /// The other nodes that have a replica of `shard` and are alive, the healthy ones first, and
+    /// then by distance.
     pub(crate) fn nearest_replicas(&self, shard: ShardId) -> Vec<NodeId> {
         let state = self.membership.state();
         let Some(placement) = state.shards.get(&shard) else { return Vec::new() };

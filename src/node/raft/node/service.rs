@@ -263,7 +263,7 @@ impl Started {
             GetReadIndex::KIND => request.answer(move |request: GetReadIndex| async move {
                 let group = &self.shard(request.shard)?.group;
                 let asker = request.vote.map(|vote| FollowerVote { follower: from, vote });
-                if request.takes_commit.is_none() {
+                if request.takes_commit != Some(true) {
                     group.announce_commits_after(request.committed);
                 }
                 Ok(group.read_index(asker).await)

@@ -44,7 +44,7 @@ pub(crate) struct GetReadIndex {
     pub(crate) vote: Option<Vote>,
     /// The last entry that the sender knows to be committed.
     pub(crate) committed: LogIndex,
-    /// Set if the sender takes the leader's commit from the reply.
+    /// Whether the sender takes the leader's commit from the reply.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(crate) takes_commit: Option<bool>,
 }
@@ -123,7 +123,8 @@ impl FollowerRead<'_> {
         let committed = LogIndex(log.committed().map_or(0, |committed| committed.index));
         let vote = log.vote();
         let shard = self.shard.id();
-        let request = GetReadIndex { shard, vote, committed, takes_commit: Some(true) };
+        let takes_commit = vote.map(|vote| self.shard.group.has_synced_from(vote));
+        let request = GetReadIndex { shard, vote, committed, takes_commit };
         let read = self.shard.group.pool.call(self.leader, request, self.timeout).await??;
         if let Some(committed) = read.committed {
             self.shard.group.note_committable(committed);
