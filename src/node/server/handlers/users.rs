@@ -19,7 +19,7 @@ use oncekey_state_machine::{
     outcome::{Outcome, Refusal, TlogProof},
     query::{Query, QueryResult, TlogQuery},
 };
-use oncekey_tlog::label_of;
+use oncekey_tlog::{label_of, vrf};
 use oncekey_types::{AccessKeyHash, IdempotencyKey, TimestampMs, UserId, key::DeviceList, limits};
 use tokio::time::timeout_at;
 
@@ -51,7 +51,9 @@ pub(crate) async fn user(
         Caller::Identified(_) | Caller::Backend(_) => None,
         Caller::Anonymous(hash) => Some(hash),
     };
-    read(&app, &params.get("user")?, access_key, app.consistency(&uri), 1).await
+    let user = params.get("user")?;
+    let label = || prove_label(app.vrf.as_deref(), &user);
+    read(&app, &user, access_key, app.consistency(&uri), label).await
 }
 
 /// Returns the devices and device lists of several users. Each is read on its own, perhaps in
@@ -66,9 +68,14 @@ pub(crate) async fn users(
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
 
     let consistency = app.consistency(&uri);
-    let users = body.users.len();
-    let reads = body.users.into_iter().map(async |user| {
-        let outcome = match read(&app, &user, None, consistency, users).await {
+    let key = app.vrf.clone();
+    let bytes = key.as_ref().map_or(0, |_| body.users.len() * PROOF_AS_BYTES);
+    let with_label = move |user| (prove_label(key.as_deref(), &user), user);
+    let label_all = move || Ok(Vec::from_iter(body.users.into_iter().map(with_label)));
+    let labelled = app.json.run(bytes, label_all).await?;
+
+    let reads = labelled.into_iter().map(async |(label, user)| {
+        let outcome = match read(&app, &user, None, consistency, || label).await {
             Ok(Routed(_, found)) => ReadOutcome::Found(Box::new(found)),
             Err(Rejection(problem)) => {
                 // The request as a whole succeeds, so admission will not count this failure.
@@ -102,13 +109,13 @@ pub(crate) async fn users(
 ///
 /// For an anonymous caller, `access_key` is the hash of the key that it has presented. Admission
 /// may have checked that key against a stale replica, so we compare it again with the state that
-/// answers the read. The request reads so many `users` in all.
+/// answers the read. `label` is called once the read is on its way.
 async fn read(
     app: &App,
     user: &UserId,
     access_key: Option<AccessKeyHash>,
     consistency: Consistency,
-    users: usize,
+    label: impl FnOnce() -> Option<ProvenLabel>,
 ) -> Result<Routed<user::User>, Rejection> {
     let query = Query::User { user: user.clone() };
     let has_wrong_key = |answer: &QueryResult| match answer {
@@ -121,7 +128,7 @@ async fn read(
     let finds =
         |answer: &QueryResult| !matches!(answer, QueryResult::User(None)) && !has_wrong_key(answer);
     let read = app.read_or_stale(&query, consistency, app.fetch_deadline(), finds);
-    let proof = proof(app, user, users);
+    let proof = async { proof(app, label()?).await };
 
     // Read the user and the proof concurrently. The log may be in another shard, which may be down.
     // So once the user is read, we wait only briefly for the proof, and then go without.
@@ -145,13 +152,16 @@ async fn read(
     Ok(Routed(route, convert::user(view, as_of, proof, &app.policy)))
 }
 
-/// What the transparency log says about a user, if there is a log and its shard answers.
-async fn proof(app: &App, user: &UserId, users: usize) -> Option<TlogProof> {
-    let key = Arc::clone(app.vrf.as_ref()?);
-    let name = user.clone();
-    let prove = move || Ok(key.prove(name.as_bytes()));
-    let (output, vrf) = app.json.run(users * PROOF_AS_BYTES, prove).await.ok()?;
+/// The output from which a user's label in the transparency log is derived, and its proof.
+type ProvenLabel = (vrf::Output, [u8; vrf::PROOF_BYTES]);
 
+/// Returns `None` if there is no log, and so no `key`.
+fn prove_label(key: Option<&vrf::SecretKey>, user: &UserId) -> Option<ProvenLabel> {
+    Some(key?.prove(user.as_bytes()))
+}
+
+/// What the transparency log says about a user, if its shard answers.
+async fn proof(app: &App, (output, vrf): ProvenLabel) -> Option<TlogProof> {
     let query = Query::tlog(TlogQuery::Proof { label: label_of(&output), vrf: vrf.into() });
     match app.node.query(&query, app.write_deadline()).await.map(|read| read.answer) {
         Ok(QueryResult::TlogProof(proof)) => proof,
