@@ -5,8 +5,8 @@
 //! retries an earlier write, which must change nothing. Attempts that timed out may arrive at any
 //! time, and must change nothing either.
 //!
-//! A backend's clocks are up to two seconds off, and some show only whole seconds. It repeats a write
-//! that is refused as stale with the time from the error, which must then pass.
+//! A backend's clocks are up to two seconds off, and some show only whole seconds. It repeats a
+//! write that is refused as stale with the time from the error, which must then pass.
 //!
 //! Now and then a write waits in a retry queue for some steps, so its first attempt arrives after
 //! later writes. An app also sends its very first keys again, even after thousands of others,
@@ -253,7 +253,10 @@ impl Backend<'_> {
             // Only another write can make the time in an error too early.
             for _ in 0..if is_alone { 1 } else { 2 } {
                 let Some(mut time) = reply.time_to_repeat() else { break };
-                if matches!(&request, Request::Publish { keys, .. } if keys.replace_identity_key) {
+                if let Request::Publish { keys, .. } = &request
+                    && keys.replace_identity_key
+                {
+                    ensure!(time > keys.time, "the time in an error is too early: {reply:?}");
                     time = time.max(self.registers_from);
                 }
                 reply = self.send_and_check(vec![request.at(time)]).await?.remove(0);
