@@ -7,6 +7,8 @@ use oncekey_storage::SimDisks;
 use super::*;
 
 const FULL: NodeId = NodeId(3);
+/// More than a follower lags that takes all entries.
+const ENTRIES_BEHIND: u64 = 100;
 
 /// Registers through each node until `expected` is the node whose disk is named as full.
 async fn wait_for_refusal(cluster: &Cluster, expected: Option<NodeId>) {
@@ -47,9 +49,14 @@ async fn a_replica_on_a_full_disk_falls_behind_instead_of_stopping_uploads() {
     disks.set_size(0);
     let is_replaced = |_: &Node| shard(other, id).leader.is_some_and(|leader| leader != FULL);
     cluster.wait("another node leads", is_replaced).await;
-    wait_for_refusal(&cluster, None).await;
+
+    // The appends that were on their way when it first said that it is full still arrive.
+    let deadline = Instant::now() + DEADLINE;
+    while shard(other, id).applied.0 < shard(full, id).applied.0 + ENTRIES_BEHIND {
+        assert!(Instant::now() < deadline, "the full disk still takes entries");
+        wait_for_refusal(&cluster, None).await;
+    }
     let uploaded = shard(other, id).applied;
-    assert!(shard(full, id).applied < uploaded, "the full disk still takes entries");
 
     disks.set_size(1 << 30);
     cluster.wait("it has caught up", |node| shard(node, id).applied >= uploaded).await;
