@@ -27,6 +27,7 @@ mod peers;
 mod quota;
 mod reads;
 mod regions;
+mod replaced_leader;
 mod replicas;
 mod snapshots;
 mod split;

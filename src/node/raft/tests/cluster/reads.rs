@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
-const APPEND: u8 = 1;
+pub(crate) const APPEND: u8 = 1;
 const READ_REPLICA: u8 = 14;
 const READ_LEADER: u8 = 16;
 pub(crate) const HEARTBEAT: u8 = 20;
@@ -74,7 +74,7 @@ fn term_of_vote(frame: &[u8]) -> Option<u64> {
 }
 
 /// Forwards the greeting and each later frame that `passes`.
-async fn forward(
+pub(crate) async fn forward(
     Pipe { mut from, mut to }: Pipe,
     passes: impl Fn(&[u8]) -> bool,
 ) -> io::Result<()> {
