@@ -39,7 +39,7 @@ use crate::{
         log_store::{LogStore, READ_MAX_BYTES},
         metas::ShardMetas,
         metrics::ShardMetrics,
-        records::{Records, read_header},
+        records::{Misses, Records, read_header},
         snapshot::{CLUSTER_STATE_KEY, ShardSnapshot, StagedSnapshot},
         types::{Entry, EntryResult, Proposal, SnapshotMeta, StoredMembership},
         watchers::Watchers,
@@ -134,6 +134,7 @@ pub(crate) struct Applier {
 #[derive(Default)]
 struct Effect {
     changes: Changes,
+    misses: Misses,
     reply: EntryResult,
     /// The commands of the entry, if the group is a shard.
     commands: Vec<Command>,
@@ -363,7 +364,11 @@ impl Applier {
         // checksum.
         self.header.applied = Some(entry.log_id);
         self.header.origin = self.integrity.origin();
-        self.header.checksum.update(&Records(&self.store.read_once()), &effect.changes)?;
+        let before = self.store.read_once();
+        self.header
+            .checksum
+            .update(&effect.misses.skipped_in(Records(&before)), &effect.changes)?;
+        drop(before);
         self.store.commit(&effect.changes.0, &encode_header(&self.header)?)?;
         if let Some(applied) = self.header.checksum_at() {
             self.integrity.record(applied);
@@ -401,8 +406,9 @@ impl Applier {
                 } else {
                     BundleMode::Only(&claimed.commands)
                 };
+                let misses = Misses::default();
                 let applied = oncekey_state_machine::apply_next(
-                    &Records(&self.store.read()),
+                    &misses.skipped_in(Records(&self.store.read())),
                     index,
                     &batch,
                     &mut self.idempotency_index,
@@ -424,6 +430,7 @@ impl Applier {
                 let reply = EntryResult::Outcomes(applied.outcomes, None);
                 Ok(Effect {
                     changes: applied.changes,
+                    misses,
                     reply,
                     commands: batch.commands,
                     decided: None,
@@ -436,7 +443,7 @@ impl Applier {
 
                 let record = codec::encode(&state)?.to_vec();
                 let changes = Changes(vec![(CLUSTER_STATE_KEY.to_vec(), Some(record))]);
-                Ok(Effect { changes, reply, commands: Vec::new(), decided: Some(state) })
+                Ok(Effect { changes, reply, decided: Some(state), ..Effect::default() })
             }
         }
     }
