@@ -9,6 +9,8 @@ use crate::state::{KeyRange, ReadFault, Record, StateScan};
 
 /// Number of records in one read from the state.
 const READ_RECORDS: usize = 64;
+/// The same for used keys. They are so small that a read of few would be mostly a search.
+const READ_USED_KEYS: usize = 4096;
 
 /// Returns the range of keys of one `kind`. For a kind whose records belong to users, the range
 /// covers only the users in `hashes`.
@@ -59,7 +61,10 @@ impl Scan {
         while self.read.is_empty()
             && let Some(KeyRange { start, end }) = self.ranges.pop_front()
         {
-            self.read = state.range(&start, &end, READ_RECORDS)?.into();
+            let used_keys = keys(Kind::UsedKey, HashRange::ALL);
+            let are_used_keys = used_keys.start <= start && end <= used_keys.end;
+            let limit = if are_used_keys { READ_USED_KEYS } else { READ_RECORDS };
+            self.read = state.range(&start, &end, limit)?.into();
             if let Some((last, _)) = self.read.back() {
                 // Continue at the smallest key above `last`.
                 self.ranges.push_front([last.as_slice(), &[0]].concat()..end);

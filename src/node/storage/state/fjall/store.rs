@@ -12,7 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{io, mem};
 
-use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, SeqNo, SequenceNumberCounter, Slice};
+use lsm_tree::{
+    AbstractTree as _, AnyTree, Guard as _, Memtable, SeqNo, SequenceNumberCounter, Slice,
+};
 use parking_lot::Mutex;
 
 use super::files::{self, reading};
@@ -176,7 +178,8 @@ impl Store {
             };
         }
 
-        if self.lsm.active_memtable().size() >= MEMTABLE_BYTES {
+        let has_sealed = self.lsm.sealed_memtable_count() > 0;
+        if has_sealed || self.lsm.active_memtable().size() >= MEMTABLE_BYTES {
             self.flush_locked(writer)?;
         }
         Ok(())
@@ -270,16 +273,19 @@ impl Store {
         Ok(true)
     }
 
+    /// Seals the memtable, which the next write then flushes. If the snapshot shared a memtable
+    /// with later writes, each of its reads would step over all of those.
     pub(super) fn snapshot(&self) -> Box<dyn Reader> {
-        let writer = self.writer.lock();
-        let sequence = writer.sequence.get();
-        let version = self.lsm.get_version_history_lock().latest_version();
+        let _no_writer = self.writer.lock();
+        self.lsm.rotate_memtable();
+        let mut version = self.lsm.get_version_history_lock().latest_version();
+        version.active_memtable = Arc::new(Memtable::new(0));
         let value_files = self.values.files();
         let dir = self.dir().to_owned();
 
         Box::new(Snapshot(move |from: &[u8], to: &[u8], limit| {
             let stored = reading(&dir, || {
-                lsm_tree::Tree::create_internal_range(version.clone(), &(from..to), sequence, None)
+                lsm_tree::Tree::create_internal_range(version.clone(), &(from..to), LATEST, None)
                     .take(limit)
                     .map(|item| item.map(|item| (item.key.user_key, item.value)))
                     .collect()

@@ -90,6 +90,23 @@ fn a_snapshot_does_not_keep_the_files_that_are_written_after_it() {
 }
 
 #[test]
+fn a_snapshot_shares_no_memtable_with_later_writes_and_sealed_ones_do_not_pile_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store_with(dir.path(), tables::config).unwrap();
+    let mut snapshots = Vec::new();
+    for key in 0..4 {
+        snapshots.push(store.snapshot());
+        assert_eq!(Arc::strong_count(&store.lsm.active_memtable()), 2, "the tree's, and this one");
+
+        store.apply([(vec![key], Some(&[7][..]))].into_iter()).unwrap();
+        assert_eq!(store.lsm.sealed_memtable_count(), 0);
+    }
+    for (written, snapshot) in (0..).zip(snapshots) {
+        assert_eq!(keys(&*snapshot), Vec::from_iter(0..written));
+    }
+}
+
+#[test]
 fn compactions_and_collections_do_not_copy_large_values_that_stay() {
     let dir = tempfile::tempdir().unwrap();
     let tree = open(dir.path()).unwrap();
