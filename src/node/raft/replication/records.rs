@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn a_missing_record_is_looked_up_once() {
-        let (misses, lookups) = (Misses::default(), Cell::new(0));
+        let misses = Misses::default();
+        let lookups = Cell::new(0);
         for expected in [2, 3] {
             let records = misses.skipped_in(Counted(&lookups));
             assert_eq!(records.get(b"missing").unwrap(), None);
