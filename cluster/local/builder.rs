@@ -16,6 +16,7 @@ use oncekey_admin::{
     http::Http,
     issuer::{self, Issuer},
 };
+use oncekey_api::backend_key::Right;
 use oncekey_types::{NodeId, limits};
 use tempfile::TempDir;
 use toml::Value;
@@ -164,6 +165,12 @@ impl<R: NodeRecorder> Builder<R> {
         self
     }
 
+    /// Gives the backend key the right to diagnose too, which nodes of version 0.1.0 refuse.
+    pub fn backend_may_diagnose(mut self) -> Self {
+        self.setup.backend_may_diagnose = true;
+        self
+    }
+
     /// Binds the admin listeners to all interfaces. That requires TLS and authentication, so it
     /// enables both.
     pub fn exposed(mut self) -> Self {
@@ -250,7 +257,9 @@ impl<R: NodeRecorder> Builder<R> {
         let mut backend_key = None;
         if setup.authenticated {
             let key = backend_key.insert(BackendKey::open_or_create(dir)?);
-            setup.settings.entry("auth.backend_keys".into()).or_insert(vec![key.hash()].into());
+            let rights = if setup.backend_may_diagnose { &Right::ALL[..] } else { &Right::DEFAULT };
+            let listed = key.listed(rights.iter().copied()).to_string();
+            setup.settings.entry("auth.backend_keys".into()).or_insert(vec![listed].into());
 
             issuer = Some(Arc::new(Issuer::open_or_create(dir)?));
             let key_set = dir.join(issuer::KEY_SET_FILE);

@@ -39,6 +39,7 @@ pub(crate) struct Setup {
     pub(crate) replicas: Option<u16>,
     pub(crate) tls: bool,
     pub(crate) authenticated: bool,
+    pub(crate) backend_may_diagnose: bool,
     pub(crate) exposed: bool,
     /// `Some` if the cluster has a transparency log. The inner value is the address of its witness,
     /// or `None` for any free port.

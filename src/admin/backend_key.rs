@@ -3,7 +3,10 @@
 use std::{fmt, path::Path};
 
 use anyhow::Result;
-use oncekey_api::header::BACKEND_KEY_PREFIX;
+use oncekey_api::{
+    backend_key::{ListedKey, Right},
+    header::BACKEND_KEY_PREFIX,
+};
 use oncekey_http::file;
 use sha2::{Digest as _, Sha256};
 
@@ -37,9 +40,9 @@ impl BackendKey {
         &self.0
     }
 
-    /// The SHA-256 of the key in hex, as `auth.backend_keys` lists it.
-    pub fn hash(&self) -> String {
-        hex::encode(Sha256::digest(&self.0))
+    /// The key's entry in `auth.backend_keys`.
+    pub fn listed(&self, rights: impl IntoIterator<Item = Right>) -> ListedKey {
+        ListedKey { hash: Sha256::digest(&self.0).into(), rights: rights.into_iter().collect() }
     }
 }
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signer as _, SigningKey};
 use oncekey_http::{TokenError, TokenSource};
-use oncekey_types::DeviceId;
+use oncekey_types::AnyDeviceId;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -44,7 +44,7 @@ pub struct Claims {
     pub audience: String,
     pub subject: String,
     /// The `device` claim. The token's holder may act as this device without signing its requests.
-    pub device: Option<DeviceId>,
+    pub device: Option<AnyDeviceId>,
     /// Scopes, separated by spaces. May be empty.
     pub scope: String,
     /// The `iat` claim.
@@ -134,7 +134,7 @@ impl Issuer {
             "exp": seconds(claims.issued + claims.lifetime),
         });
         if let Some(device) = claims.device {
-            body["device"] = device.0.into();
+            body["device"] = serde_json::json!(device);
         }
         if !claims.scope.is_empty() {
             body["scope"] = claims.scope.clone().into();

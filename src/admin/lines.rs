@@ -27,8 +27,8 @@ pub enum RecordsError {
     #[error("line {0} has an unknown encoding; save the file as UTF-8")]
     Encoding(u64),
     #[error(
-        "line {0} has a name that no user can have, because it is not in Unicode Normalization Form C \
-         (NFC); normalize it, as you do for requests"
+        "line {0} has a name that no user or device can have, because it is not in Unicode \
+         Normalization Form C (NFC); normalize it, as you do for requests"
     )]
     NotNormalized(u64),
     #[error("lines {0} and {1} give one device different installations; list only the current one")]
@@ -100,6 +100,11 @@ pub(crate) trait UserRecord: DeserializeOwned {
     const EXAMPLE: &'static str;
 
     fn user(&self) -> &UserId;
+
+    /// The name of the device that the line is about, if it has one.
+    fn device_name(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// Calls `each` with the number and the record of every line.
@@ -114,7 +119,7 @@ pub(crate) fn read_records<T: UserRecord>(
         let text = text.ok_or(RecordsError::TooLong(number))?;
         let text = str::from_utf8(&text).map_err(|_| RecordsError::Encoding(number))?;
         let record: T = serde_json::from_str(text).map_err(|error| malformed(error.column()))?;
-        if !is_nfc(record.user().as_str()) {
+        if !is_nfc(record.user().as_str()) || !record.device_name().is_none_or(is_nfc) {
             return Err(RecordsError::NotNormalized(number));
         }
         each(number, record)?;

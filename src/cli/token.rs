@@ -6,13 +6,17 @@ use std::{
 };
 
 use anyhow::Result;
-use clap::{Args, Subcommand, ValueHint};
+use clap::{
+    Args, Subcommand, ValueHint,
+    builder::{PossibleValuesParser, TypedValueParser as _},
+};
 use oncekey_admin::{
     backend_key::BackendKey,
     issuer::{AUDIENCE, Claims, ISSUER, Issuer, KEY_FILE, KEY_SET_FILE},
 };
+use oncekey_api::backend_key::Right;
 use oncekey_cli::output;
-use oncekey_types::{DeviceId, UserId};
+use oncekey_types::{AnyDeviceId, UserId};
 
 /// Create a key for your backend, or users' tokens for development.
 ///
@@ -21,7 +25,8 @@ use oncekey_types::{DeviceId, UserId};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  oncekey token backend > backend.key
+  oncekey token backend --rights fetch,write > backend.key
+  oncekey token backend --rights diagnose > help-desk.key
   oncekey token key --dir ./issuer
   export ONCEKEY_TOKEN=$(oncekey token mint --key ./issuer/issuer.jwk --user alice)
   oncekey token mint --key ./issuer/issuer.jwk --user helpdesk --scope oncekey:support")]
@@ -35,9 +40,21 @@ enum Command {
     /// Generate an API key for your backend.
     ///
     /// Prints the key on standard output, and the nodes' setting with its hash on standard error.
-    /// The key lets its holder publish, count, fetch and remove the keys of every user whose
-    /// devices do not sign their requests.
-    Backend,
+    /// Give each service a key of its own, with only the rights that it needs.
+    Backend {
+        /// What the key may do, for every user. fetch: fetch bundles, read users and count keys.
+        /// write: publish and count keys, remove devices, and report failed handshakes. erase: erase
+        /// users. diagnose: use `oncekey user show`.
+        #[arg(
+            long,
+            value_name = "RIGHT,…",
+            value_delimiter = ',',
+            default_value = "fetch,write,erase",
+            value_parser = PossibleValuesParser::new(Right::ALL.map(Right::as_str))
+                .try_map(|name| name.parse::<Right>()),
+        )]
+        rights: Vec<Right>,
+    },
     /// Generate a key that signs tokens, and the JWK set for the nodes' auth.jwks_file setting.
     Key {
         /// Directory to write both files to. Created if missing.
@@ -56,10 +73,10 @@ struct Mint {
     /// The user that the token authenticates: its `sub` claim.
     #[arg(long, value_name = "NAME")]
     user: UserId,
-    /// Id of the device that the token authenticates. If the nodes' auth.devices setting is
-    /// "token", that device does not have to sign its requests.
-    #[arg(long, value_name = "N")]
-    device: Option<DeviceId>,
+    /// Number or name of the device that the token authenticates. If the nodes' auth.devices
+    /// setting is "token", that device does not have to sign its requests.
+    #[arg(long, value_name = "ID")]
+    device: Option<AnyDeviceId>,
     /// How long the token is valid.
     #[arg(long, value_name = "SECONDS", default_value = "3600")]
     lifetime_s: u32,
@@ -78,13 +95,16 @@ struct Mint {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     match &arguments.command {
-        Command::Backend => {
+        Command::Backend { rights } => {
             let key = BackendKey::generate();
+            let listed = key.listed(rights.iter().copied());
             output::line(key.expose());
             output::warn(format_args!(
-                "Give the key to your backend, and keep it secret. Configuration of the nodes:\n\n\
-                 [auth]\nbackend_keys = [\"{}\"]",
-                key.hash()
+                "Give the key to your backend, and keep it secret. Logs and metrics call it {}.\n\
+                 It may {} for every user; --rights chooses that. Configuration of the nodes:\n\n\
+                 [auth]\nbackend_keys = [\"{listed}\"]",
+                listed.name(),
+                listed.rights_text().replace('+', ", "),
             ));
         }
         Command::Key { dir } => {

@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use hyper::{Method, StatusCode};
 use oncekey_admin::{backend_key::BackendKey, http::Http};
+use oncekey_api::backend_key::Right;
 use oncekey_api::path;
 use oncekey_client::{http::Tls, internal::Connector};
 use oncekey_harness::Cluster;
@@ -120,7 +121,10 @@ async fn the_status_names_a_node_that_has_missed_a_reload() -> Result<()> {
     let builder = small().tls().authenticated().set("tls.reload_interval_ms", 50);
     let mut cluster = builder.start().await?;
     let old = BackendKey::open_or_create(cluster.dir())?;
-    let (old_hash, new_hash) = (old.hash(), BackendKey::generate().hash());
+    let (old_hash, new_hash) = (
+        old.listed(Right::DEFAULT).to_string(),
+        BackendKey::generate().listed(Right::DEFAULT).to_string(),
+    );
     let certs = cluster.certs().context("no certificates")?.clone();
     let [dir, thief] = ["", "server.pem"].map(|name| certs.file(name).display().to_string());
     program::succeeds(&["certs", "revoke", "--dir", &dir, &thief]).await?;

@@ -333,7 +333,7 @@ async fn a_rebuild_under_load_loses_no_acknowledged_write() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backend_key_is_rotated_without_a_restart_and_an_erasure_names_it() -> Result<()> {
+async fn a_backend_key_changes_without_a_restart_and_the_audit_log_names_it() -> Result<()> {
     let mut cluster = Production::set_up(&[]).await?;
     let old = Backend::new(&cluster.site, &[1])?;
     old.publish("mia").await?;
@@ -357,6 +357,23 @@ async fn a_backend_key_is_rotated_without_a_restart_and_an_erasure_names_it() ->
 
     let erasure = cluster.site.probe(Node(1), "grep 'audit.*erase' log").await?;
     ensure!(erasure.contains(name) && !erasure.contains("mia"), "{erasure}");
+
+    let mut settings = cluster.settings[&1].clone();
+    settings.apply(&format!("[auth]\n{}", hashes.replace("\"]", ":write\"]")), 0)?;
+    cluster.configure(1, settings).await?;
+    cluster.site.reload(Node(1))?;
+    wait::until(LIMIT, "the key's new rights", async || {
+        let refusal = new.erase("nobody").await.err();
+        Ok(refusal
+            .filter(|refusal| refusal.to_string().starts_with("403"))
+            .context("erased")
+            .into())
+    })
+    .await?;
+    let refusal = cluster.site.probe(Node(1), "grep 'audit.*lacks.*erase' log").await?;
+    ensure!(refusal.contains(name), "{refusal}");
+    new.publish("noah").await?;
+
     cluster.site.probe(Node(1), "grep 'audit.*init.*CN=operator' log").await.map(drop)
 }
 

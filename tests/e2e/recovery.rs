@@ -2,6 +2,7 @@
 //! devices by an export.
 
 use std::{
+    fmt::Display,
     fs,
     sync::atomic::{AtomicU64, Ordering},
     time::UNIX_EPOCH,
@@ -54,7 +55,13 @@ impl Backend {
         http.json(method, &url, &[("idempotency-key", &key)], &body).await
     }
 
-    async fn publish(&self, user: &str, device: u32, identity: &str, ids: &[u32]) -> Result<Reply> {
+    async fn publish(
+        &self,
+        user: &str,
+        device: impl Display,
+        identity: &str,
+        ids: &[u32],
+    ) -> Result<Reply> {
         let keys = ids.iter().map(|id| json!({ "id": id, "key": opaque(&format!("key {id}")) }));
         let body = json!({
             "time": time()?,
@@ -255,7 +262,7 @@ async fn an_export_gives_a_new_cluster_the_same_devices_in_every_format() -> Res
         exported.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
     ensure!(devices.len() == fixtures.lines().count() + 3, "{exported}");
     let by_age = devices.iter().filter(|line| line.user.as_str() == "only-one-time");
-    ensure!(by_age.map(|line| line.device.0).eq([2, 1]));
+    ensure!(by_age.map(|line| line.device.to_string()).eq(["2", "1"]));
 
     import(&new, &exported, &["--dry-run"]).await?;
     import(&new, &exported, &[]).await?;
@@ -273,6 +280,39 @@ async fn an_export_gives_a_new_cluster_the_same_devices_in_every_format() -> Res
     let fetched = sender.fetch(signer.user(), &Default::default()).await?;
     ensure!(fetched.bundles.len() == 1 && !Backend::of(&new, 1).drain("signer").await?.is_empty());
     tokio::try_join!(old.finish(), new.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn devices_keep_their_names_through_a_restore_an_export_and_an_import() -> Result<()> {
+    let start = || small().nodes(1).start();
+    let (old, mut restored, imported) =
+        tokio::try_join!(start(), awaiting_restore(small().nodes(1)), start())?;
+    for user in ["bob", "carol"] {
+        for device in ["LAPTOP", "07", "7", "gone", "new%0Aline"] {
+            Backend::of(&old, 1).publish(user, device, device, &[1]).await?.expect_success()?;
+        }
+    }
+    let exported = export(&old).await?;
+    let current = Vec::from_iter(exported.lines().filter(|line| !line.contains("gone")));
+    ensure!(current.len() == 8, "{exported}");
+    let current = current.join("\n") + "\n";
+
+    let list = old.dir().join("current.jsonl").display().to_string();
+    fs::write(&list, &current)?;
+    let (place, admin) = (old.dir().join("backups").display().to_string(), admins(&restored));
+    succeeds(&[&restore(&place, &admin)[..], &["--devices", &list]].concat()).await?;
+    restored.wait_ready().await?;
+    import(&imported, &current, &["--dry-run"]).await?;
+    import(&imported, &current, &[]).await?;
+
+    for cluster in [&restored, &imported] {
+        ensure!(export(cluster).await? == current);
+        let shown = succeeds(&["user", "show", "bob", "--admin", &admins(cluster)]).await?;
+        for device in ["LAPTOP", "07", "7", r"new\nline"] {
+            ensure!(shown.lines().any(|line| line.starts_with(&format!("{device} "))), "{shown}");
+        }
+    }
+    tokio::try_join!(old.finish(), restored.finish(), imported.finish()).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

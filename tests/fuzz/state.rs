@@ -7,8 +7,8 @@ use oncekey_state_machine::{
     apply,
     codec::{self, entry},
     command::{
-        Batch, BucketPolicy, Caller, Command, Credentials, Erase, Fetch, ListVersion, Policy,
-        PutAccessKey, Release, RemoveDevice, Sweep, TlogList, TlogStep, Token,
+        Batch, BucketPolicy, Caller, Command, Credentials, Devices, Erase, Fetch, ListVersion,
+        Policy, PutAccessKey, Release, RemoveDevice, Sweep, TlogList, TlogStep, Token,
     },
     fuzzing::record_again,
     query::{self, Listing, Query},
@@ -62,7 +62,7 @@ fn fetch(key: &str) -> Command {
 fn fetch_by(caller: Caller, key: &str) -> Command {
     Command::Fetch(Fetch {
         user: bob(),
-        devices: None,
+        devices: Devices::All,
         kinds: vec![PreKeyKind::X25519],
         caller,
         idempotency_key: IdempotencyKey::new(key).expect("it is a name"),
@@ -74,8 +74,12 @@ fn fetch_by(caller: Caller, key: &str) -> Command {
 fn batches() -> Vec<Batch> {
     let register = examples::check_publish(&bob(), DeviceId(1), &examples::register());
     let register = register.expect("it is genuine");
-    let gone =
-        RemoveDevice { user: bob(), device: DeviceId(2), time: NOW, by: Credentials::OPERATOR };
+    let gone = RemoveDevice {
+        user: bob(),
+        device: DeviceId(2).into(),
+        time: NOW,
+        by: Credentials::OPERATOR,
+    };
     let erase = Erase {
         user: UserId::new("carol").expect("it is a name"),
         idempotency_key: IdempotencyKey::new("erasure").expect("it is a name"),
@@ -84,7 +88,7 @@ fn batches() -> Vec<Batch> {
     let hash = AccessKey::from_bytes([7; 16]).hash_for(&bob());
     let access_key = PutAccessKey {
         user: bob(),
-        device: DeviceId(1),
+        device: DeviceId(1).into(),
         key: HashedAccessKey { time: NOW, hash },
         by: Credentials::OPERATOR,
     };
@@ -95,7 +99,7 @@ fn batches() -> Vec<Batch> {
     });
     let removal = RemoveDevice {
         user: examples::dave(),
-        device: DeviceId(1),
+        device: DeviceId(1).into(),
         time: NOW,
         by: Credentials { signer: None, token: Token::Backend },
     };
@@ -155,7 +159,7 @@ pub(crate) fn run_entry(data: &[u8]) {
     state.commit(applied.changes);
     let query = Query::Summary {
         user: bob(),
-        device: DeviceId(1),
+        device: DeviceId(1).into(),
         now: NOW.to_seconds(),
         list: Listing::IDS,
     };

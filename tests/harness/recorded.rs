@@ -89,7 +89,8 @@ fn asked(call: &WireCall) -> Option<Call> {
     let user = UserId::new(percent_decode_str(user).decode_utf8().ok()?).ok()?;
     let body = &call.body;
     if let (Method::Post, ["bundles"]) = (call.method, rest) {
-        let Fetch { devices, kinds, require_opk } = from_slice(body).ok()?;
+        let Fetch { devices, kinds, require_opk, .. } = from_slice(body).ok()?;
+        let devices = devices.map(|all| all.iter().filter_map(|device| device.number()).collect());
         let request = call.idempotency_key.clone()?;
         return Some(Call::Fetch { user, request, devices, kinds, require_opk });
     }

@@ -10,6 +10,7 @@ use oncekey_admin::{
     backend_key::BackendKey,
     http::{Http, Reply},
 };
+use oncekey_api::backend_key::Right;
 use oncekey_api::{header, path};
 use oncekey_client::http::{HttpConfig, HttpTransport, Token};
 use oncekey_harness::Cluster;
@@ -54,7 +55,10 @@ async fn nodes_find_the_keys_of_a_provider_and_serve_its_users_and_their_backend
     let mut provider = Provider::start().await?;
     let backend = BackendKey::generate();
     let cluster = provider.trusted_by(oncekey_harness::builder());
-    let cluster = cluster.set("auth.backend_keys", backend.hash()).start().await?;
+    let cluster = cluster
+        .set("auth.backend_keys", backend.listed(Right::DEFAULT).to_string())
+        .start()
+        .await?;
     publish(&cluster, &mut provider).await?;
     let [one, two, three] = [1, 2, 3].map(|node| cluster.endpoint(NodeId(node)));
 

@@ -10,6 +10,7 @@ use oncekey_admin::{
     backend_key::BackendKey,
     issuer::{self, Issuer},
 };
+use oncekey_api::backend_key::Right;
 use oncekey_harness::accounts::Accounts;
 use oncekey_server::Overrides;
 
@@ -32,7 +33,7 @@ impl Auth {
         let key = BackendKey::generate();
         Ok(Some(Arc::new(Self {
             accounts: Accounts { issuer, backend_key: key.expose().to_owned() },
-            backend_key_hash: key.hash(),
+            backend_key_hash: key.listed(Right::DEFAULT).to_string(),
             key_set: folder.join(issuer::KEY_SET_FILE),
         })))
     }

@@ -333,6 +333,8 @@ async fn count(
 async fn user(State(store): State<Arc<Store>>, Path(user): Path<UserId>) -> Reply<User> {
     store.reply(&user, |record| {
         let devices = vec![Device {
+            device_name: None,
+            pools: None,
             device: DEVICE,
             installation: INSTALLATION,
             registration_id: None,
@@ -361,6 +363,7 @@ async fn fetch(
             }
         }
         let bundles = vec![Bundle {
+            device_name: None,
             device: DEVICE,
             installation: INSTALLATION,
             registration_id: None,
@@ -369,6 +372,7 @@ async fn fetch(
             one_time_prekeys,
         }];
         Fetched {
+            unknown_devices: Vec::new(),
             user: user.clone(),
             device_list_seq: DEVICE_LIST_SEQ,
             bundles,

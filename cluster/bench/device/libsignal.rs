@@ -110,7 +110,7 @@ impl LibsignalDevice {
 
         import::Device {
             user: self.user.clone(),
-            device: DEVICE,
+            device: DEVICE.into(),
             registration_id: None,
             identity_key: self.identity_key(),
             signed_prekey: Some(self.signed_prekey()),

@@ -102,7 +102,7 @@ impl Record {
         let (authentication, device_list) = signed.unwrap_or_default();
         let authentication = authentication.unwrap_or_default();
         Self {
-            device: registration.device,
+            device: registration.device.number_in_replies(),
             identity_key: registration.identity_key,
             signed_prekey: registration.signed_prekey,
             authentication_key: authentication.key,
@@ -296,6 +296,8 @@ async fn look_up<S: Store>(
     }
 
     let devices = vec![user::Device {
+        device_name: None,
+        pools: None,
         device: record.device,
         installation: INSTALLATION,
         registration_id: None,
@@ -329,7 +331,14 @@ async fn fetch<S: Store>(
     let taken = front.store.take(fetch).await.map_err(internal)?;
 
     let bundles = vec![bundle(&kinds, &taken).map_err(internal)?];
-    let fetched = Fetched { user, device_list_seq: None, bundles, repeated: false, as_of: None };
+    let fetched = Fetched {
+        user,
+        device_list_seq: None,
+        bundles,
+        unknown_devices: Vec::new(),
+        repeated: false,
+        as_of: None,
+    };
     Ok(standalone::fetch_response(&fetched)?)
 }
 
@@ -347,6 +356,7 @@ fn bundle(kinds: &[PreKeyKind], taken: &Taken) -> postcard::Result<Bundle> {
     let one_time_prekeys = prekeys.collect::<postcard::Result<_>>()?;
 
     Ok(Bundle {
+        device_name: None,
         device,
         installation: INSTALLATION,
         registration_id: None,

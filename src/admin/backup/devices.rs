@@ -7,7 +7,7 @@ use std::io::BufRead;
 
 use oncekey_api::backup::DeviceAddress;
 use oncekey_state_machine::backup::StoredDevice;
-use oncekey_types::{ByteString, DeviceId, SignalRegistrationId, UserId, key::IdentityKey};
+use oncekey_types::{AnyDeviceId, ByteString, SignalRegistrationId, UserId, key::IdentityKey};
 use serde::{Deserialize, de::IgnoredAny};
 use sha2::{Digest as _, Sha256};
 
@@ -19,7 +19,7 @@ use crate::lines::{RecordsError, UserRecord, read_records};
 #[serde(deny_unknown_fields)]
 struct Line {
     user: UserId,
-    device: DeviceId,
+    device: AnyDeviceId,
     identity_key: Option<IdentityKey>,
     registration_id: Option<SignalRegistrationId>,
     #[serde(default, rename = "signed_prekey")]
@@ -43,14 +43,18 @@ impl UserRecord for Line {
     fn user(&self) -> &UserId {
         &self.user
     }
+
+    fn device_name(&self) -> Option<&str> {
+        self.device.name()
+    }
 }
 
-/// The backend's devices, ordered by address. Each takes about a hundred bytes.
+/// The backend's devices, ordered by address. Each takes about 150 bytes.
 pub struct CurrentDevices(Vec<CurrentDevice>);
 
 struct CurrentDevice {
     user: UserId,
-    device: DeviceId,
+    device: AnyDeviceId,
     line: u64,
     identity: Option<KeyHash>,
     registration_id: Option<SignalRegistrationId>,
@@ -129,7 +133,7 @@ impl CurrentDevices {
 }
 
 impl CurrentDevice {
-    fn address(&self) -> (&UserId, DeviceId) {
+    fn address(&self) -> (&UserId, AnyDeviceId) {
         (&self.user, self.device)
     }
 }

@@ -60,8 +60,9 @@ pub async fn export(
 
         while let Some(first) = records.next_if(|_| true).await? {
             // The key of a device is that of its user's list, with the device id appended.
-            let user_key = &first.0[1..first.0.len() - size_of::<u32>()];
-            let mut devices = Vec::from_iter(device_in(&first));
+            let Some(device) = device_in(&first) else { continue };
+            let user_key = &first.0[1..first.0.len() - device.device.to_bytes().len()];
+            let mut devices = vec![device];
             while let Some(record) = records.next_if(|key| key.starts_with(user_key)).await? {
                 devices.extend(device_in(&record));
             }

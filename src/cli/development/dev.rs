@@ -210,7 +210,7 @@ fn prepare(arguments: &Arguments) -> Result<Cluster> {
         None => builder.default_base_port(BASE_PORT),
     };
     if !arguments.open {
-        builder = builder.authenticated();
+        builder = builder.authenticated().backend_may_diagnose();
     }
 
     builder.prepare()

@@ -41,9 +41,9 @@ enum Command {
 /// Show a user's devices, prekey pools and rate limits, and diagnose why senders cannot reach the
 /// user.
 ///
-/// This consumes no prekey and changes nothing. It needs an operator's certificate, or a token with
-/// the scope oncekey:support. The exit code is 0 regardless of the diagnosis. See
-/// docs/operate/support.md#a-user-cannot-be-reached.
+/// This consumes no prekey and changes nothing. It needs an operator's certificate, a token with
+/// the scope oncekey:support, or as the token a backend key with the right diagnose. The exit code
+/// is 0 regardless of the diagnosis. See docs/operate/support.md#a-user-cannot-be-reached.
 #[derive(Debug, Args)]
 struct Show {
     /// The user id, as it appears in the tokens of your account system.

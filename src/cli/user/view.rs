@@ -1,6 +1,8 @@
 //! Formats the output of `oncekey user show`.
 
-use oncekey_api::diagnosis::{Allowance, Diagnosis, Finding, FindingSeverity, LogState, age};
+use oncekey_api::diagnosis::{
+    Allowance, DiagnosedDevice, Diagnosis, Finding, FindingSeverity, LogState, age,
+};
 use oncekey_cli::table::Table;
 use oncekey_types::{DeviceId, Escaped, UnixSeconds, UserId};
 
@@ -26,21 +28,24 @@ pub(super) fn name(user: &UserId) -> String {
     Escaped(user.as_str()).to_string()
 }
 
+/// The device's escaped name if it has one, and otherwise its number.
+fn device_id(number: DeviceId, name: Option<&str>) -> String {
+    name.map_or_else(|| number.to_string(), |name| Escaped(name).to_string())
+}
+
 /// Summarizes whether senders can reach the user, as the rest of a sentence that begins with the
 /// user's name.
 fn verdict(diagnosis: &Diagnosis) -> &'static str {
     let of = |severity| diagnosis.findings.iter().filter(move |found| found.severity == severity);
-    let fails =
-        |device: DeviceId| of(FindingSeverity::Error).any(|error| error.device == Some(device));
+    let fails = |device: &DiagnosedDevice| {
+        let about = (Some(device.device), &device.device_name);
+        of(FindingSeverity::Error).any(|error| (error.device, &error.device_name) == about)
+    };
     // An error alone does not make a device unreachable. For example, it may lack the KeyPackages
     // of one cipher suite, but have other keys.
-    let has_keys = |device: DeviceId| {
-        let devices = diagnosis.devices.iter().filter(|other| other.device == device);
-        devices.flat_map(|device| &device.pools).any(|pool| pool.available > 0)
-    };
+    let has_keys = |device: &DiagnosedDevice| device.pools.iter().any(|pool| pool.available > 0);
 
-    let mut devices = diagnosis.devices.iter().map(|device| device.device);
-    if devices.all(|device| fails(device) && !has_keys(device)) {
+    if diagnosis.devices.iter().all(|device| fails(device) && !has_keys(device)) {
         "cannot be reached"
     } else if of(FindingSeverity::Error).next().is_some() {
         "can be reached only in part"
@@ -59,7 +64,8 @@ fn finding(finding: &Finding) -> String {
         FindingSeverity::Warning => "warning",
         FindingSeverity::Note => "note",
     };
-    let device = finding.device.map(|device| format!("device {device}: ")).unwrap_or_default();
+    let device = finding.device.map(|number| device_id(number, finding.device_name.as_deref()));
+    let device = device.map(|device| format!("device {device}: ")).unwrap_or_default();
     format!("{severity}: {device}{} [{}]", Escaped(&finding.detail), Escaped(&finding.kind))
 }
 
@@ -82,7 +88,7 @@ fn devices(diagnosis: &Diagnosis) -> Table {
             Some(_) => "no",
         };
         table.row([
-            device.device.to_string(),
+            device_id(device.device, device.device_name.as_deref()),
             listed.to_owned(),
             if device.signs { "signatures" } else { "tokens" }.to_owned(),
             when(Some(device.last_active), now),
@@ -117,7 +123,7 @@ fn pools(diagnosis: &Diagnosis) -> Table {
             };
 
             table.row([
-                device.device.to_string(),
+                device_id(device.device, device.device_name.as_deref()),
                 pool.kind.to_string(),
                 keys,
                 pool.low_watermark.to_string(),

@@ -17,7 +17,7 @@
 //! sent again, to any node.
 
 use oncekey_types::{
-    BackupId, ByteString, DeviceId, Epoch, InstallationId, NodeId, TimestampMs, UserId,
+    AnyDeviceId, BackupId, ByteString, Epoch, InstallationId, NodeId, TimestampMs, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -154,7 +154,7 @@ pub struct Removals {
 #[serde(deny_unknown_fields)]
 pub struct DeviceAddress {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
 }
 
 /// The result of a step of a restore.

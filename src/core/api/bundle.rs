@@ -7,9 +7,11 @@
 //! request has allowed a stale reply. The fetch may still have taken effect: a retry with the same
 //! key gets its one-time prekeys.
 
+use std::ops::Not;
+
 use oncekey_types::{
-    DeviceId, InstallationId, LogIndex, PreKeyKind, Seq, ShardId, SignalRegistrationId,
-    TimestampMs, UserId, key::IdentityKey,
+    AnyDeviceId, DeviceId, InstallationId, LogIndex, PreKeyKind, Seq, ShardId,
+    SignalRegistrationId, TimestampMs, UserId, key::IdentityKey,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -29,7 +31,7 @@ pub struct Fetch {
     /// The devices to fetch, in any order. If absent, all of the user's devices are fetched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
-    pub devices: Option<Vec<DeviceId>>,
+    pub devices: Option<Vec<AnyDeviceId>>,
     /// The kinds of one-time prekeys to fetch. Each device gives one prekey of each kind. The
     /// default is `x25519` alone.
     #[serde(default = "x25519_only", deserialize_with = "kinds")]
@@ -45,6 +47,11 @@ pub struct Fetch {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub require_opk: bool,
+    /// If true, a device in `devices` that is not registered does not fail the fetch. The reply
+    /// lists it in `unknown_devices`, and has the bundles of the others.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub skip_unknown_devices: bool,
 }
 
 fn x25519_only() -> Vec<PreKeyKind> {
@@ -58,7 +65,12 @@ fn kinds<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PreKeyKind>, D::Error
 impl Default for Fetch {
     /// One-time prekeys for X25519, from all devices.
     fn default() -> Self {
-        Self { devices: None, kinds: x25519_only(), require_opk: false }
+        Self {
+            devices: None,
+            kinds: x25519_only(),
+            require_opk: false,
+            skip_unknown_devices: false,
+        }
     }
 }
 
@@ -71,6 +83,10 @@ pub struct Fetched {
     pub device_list_seq: Option<Seq>,
     /// One bundle for each device that has not expired, in the order of the device ids.
     pub bundles: Vec<Bundle>,
+    /// With `skip_unknown_devices`, the requested devices that are not registered or have expired.
+    /// A stale reply lists none, because a replica may not know a new device yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_devices: Vec<AnyDeviceId>,
     /// Whether this fetch was a retry. A retry gets the same one-time prekeys as before, with the
     /// current signed prekeys. It leaves out devices that were removed since, so `bundles` may be
     /// empty.
@@ -88,6 +104,9 @@ pub struct Fetched {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Bundle {
     pub device: DeviceId,
+    /// The name of the device, if it has one. `device` is then only a placeholder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
     /// A number that the servers raise with each new installation of the device.
     pub installation: InstallationId,
     /// The registration id for libsignal. Every device of libsignal has one.
@@ -164,6 +183,10 @@ pub struct FetchMany {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(nullable))]
     pub require_opk: bool,
+    /// As in [`Fetch`].
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub skip_unknown_devices: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -174,7 +197,7 @@ pub struct UserFetch {
     /// As in [`Fetch`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
-    pub devices: Option<Vec<DeviceId>>,
+    pub devices: Option<Vec<AnyDeviceId>>,
 }
 
 /// Reply to [`FetchMany`].

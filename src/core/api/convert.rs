@@ -3,11 +3,12 @@
 use std::mem;
 
 use oncekey_state_machine::{
-    command::{Caller, DeviceInfo, Policy},
+    command::{Caller, DeviceInfo, Devices, Fetch, Policy},
     outcome::{self, OneTimePreKeyResult, PublishPart, Refusal},
 };
 use oncekey_types::{
-    DeviceId, InstallationId, PreKeyKind, SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
+    AnyDeviceId, InstallationId, PreKeyKind, SignalRegistrationId, TimestampMs, UnixSeconds,
+    UserId,
     key::{IdentityKey, IdentityKind},
 };
 
@@ -21,12 +22,14 @@ use crate::{
 
 /// Builds the response to a committed fetch. Last-resort KeyPackages that have expired by `now` are
 /// left out.
-pub fn fetched(
-    user: UserId,
-    fetched: outcome::Fetched,
-    caller: &Caller,
-    now: UnixSeconds,
-) -> bundle::Fetched {
+pub fn fetched(fetch: Fetch, fetched: outcome::Fetched, now: UnixSeconds) -> bundle::Fetched {
+    let Fetch { user, devices, caller, .. } = fetch;
+    let mut unknown_devices = match devices {
+        Devices::Among(requested) => requested,
+        Devices::All | Devices::Exactly(_) => Vec::new(),
+    };
+    unknown_devices.retain(|device| fetched.bundles.iter().all(|bundle| bundle.device != *device));
+
     // The counts would tell other callers how many people write to the user.
     let shows_counts = matches!(caller, Caller::Backend(_));
 
@@ -57,6 +60,7 @@ pub fn fetched(
         user,
         device_list_seq: fetched.device_list_seq,
         bundles: bundles.collect(),
+        unknown_devices,
         repeated: fetched.repeated,
         as_of: None,
     }
@@ -82,6 +86,7 @@ pub fn peeked(
         user,
         device_list_seq: peeked.device_list_seq,
         bundles: bundles.collect(),
+        unknown_devices: Vec::new(),
         repeated: false,
         as_of: Some(as_of),
     }
@@ -101,13 +106,14 @@ fn without_one_time_prekey(
 }
 
 fn bundle(
-    device: DeviceId,
+    device: AnyDeviceId,
     installation: InstallationId,
     info: DeviceInfo,
     one_time_prekeys: Vec<bundle::BundledPreKey>,
 ) -> bundle::Bundle {
     bundle::Bundle {
-        device,
+        device: device.number_in_replies(),
+        device_name: device.name().map(str::to_owned),
         installation,
         registration_id: registration_id(&info.identity_key, info.registration_id, installation),
         identity_key: info.identity_key,
@@ -184,14 +190,16 @@ pub fn key_counts(
         last_write: summary.last_write,
         access_key: summary.access_key,
         device_list_seq: summary.device_list_seq,
-        account_key_reset: summary
-            .account_key_reset
-            .map(|reset| keys::AccountKeyReset { device: reset.device, at: reset.date }),
+        account_key_reset: summary.account_key_reset.map(|reset| keys::AccountKeyReset {
+            device: reset.device.number_in_replies(),
+            at: reset.date,
+        }),
         as_of,
     }
 }
 
-fn pool_counts(pools: &[outcome::PoolSummary], low_watermark: u32) -> Vec<keys::PoolCount> {
+/// Builds the counts of a device's `pools`. `low_watermark` is as in [`published`].
+pub fn pool_counts(pools: &[outcome::PoolSummary], low_watermark: u32) -> Vec<keys::PoolCount> {
     let count = |pool: &outcome::PoolSummary| keys::PoolCount {
         kind: pool.kind,
         count: pool.count,
@@ -217,7 +225,8 @@ pub fn user(
     let tlog = logged.and_then(|logged| logged.for_user(&view));
 
     let devices = view.devices.into_iter().map(|view| user::Device {
-        device: view.device,
+        device: view.device.number_in_replies(),
+        device_name: view.device.name().map(str::to_owned),
         installation: view.installation,
         registration_id: registration_id(
             &view.info.identity_key,
@@ -229,6 +238,7 @@ pub fn user(
         identity_key: view.info.identity_key,
         authentication_key: view.authentication_key,
         authentication_signature: view.authentication_signature,
+        pools: None,
     });
 
     user::User {
@@ -274,6 +284,15 @@ pub fn import_refusal(refusal: Refusal) -> Problem {
     }
 }
 
+/// The fields of a problem that name its `device`.
+fn about(device: AnyDeviceId) -> Extensions {
+    Extensions {
+        device: Some(device.number_in_replies()),
+        device_name: device.name().map(str::to_owned),
+        ..Extensions::default()
+    }
+}
+
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();
@@ -281,8 +300,10 @@ impl From<Refusal> for Problem {
 
         let (code, extensions) = match refusal {
             Refusal::UnknownUser | Refusal::DevicesExpired => (Code::UnknownUser, none),
-            Refusal::UnknownDevice { device } => {
-                (Code::UnknownDevice, Extensions { device: Some(device), ..none })
+            Refusal::UnknownDevice { device } => (Code::UnknownDevice, about(device)),
+            Refusal::UnknownDevices { devices } => {
+                let first = devices.first().copied().map_or(none, about);
+                (Code::UnknownDevice, Extensions { devices, ..first })
             }
             Refusal::TooManyDevices { limit } => {
                 (Code::TooManyDevices, Extensions { limit: Some(limit.into()), ..none })
@@ -347,10 +368,9 @@ impl From<Refusal> for Problem {
                 } else {
                     OneTimePreKeyStatus::Exhausted
                 };
-                let device = Some(device);
                 let kind = Some(kind);
                 let extensions =
-                    Extensions { device, kind, one_time_prekey_status: Some(status), ..none };
+                    Extensions { kind, one_time_prekey_status: Some(status), ..about(device) };
                 (Code::OneTimePreKeyRequired, extensions)
             }
             Refusal::EpochMismatch { given: _, current } => {

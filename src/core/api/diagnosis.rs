@@ -39,6 +39,9 @@ pub struct Finding {
     pub kind: String,
     /// The affected device; none if the finding is about the user or the sender.
     pub device: Option<DeviceId>,
+    /// The name of the device, if it has one. `device` is then only a placeholder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
     /// A human-readable description of what is wrong and what to do.
     pub detail: String,
 }
@@ -60,6 +63,9 @@ pub enum FindingSeverity {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiagnosedDevice {
     pub device: DeviceId,
+    /// The name of the device, if it has one. `device` is then only a placeholder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
     /// Whether the device signs its requests. Otherwise it uses tokens.
     pub signs: bool,
     /// Whether the device's keys are on the user's device list. Also true if the user has no list.

@@ -2,7 +2,7 @@
 //! the guide.
 
 use oncekey_types::{
-    ByteString, DeviceId, Epoch, SignalRegistrationId, UserId,
+    AnyDeviceId, ByteString, Epoch, SignalRegistrationId, UserId,
     key::{DeviceList, IdentityKey},
 };
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use crate::keys::{PoolKeys, SignedPreKey, null_as_default};
 #[serde(deny_unknown_fields)]
 pub struct Device {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     /// The device's own registration id of libsignal, which comes back in its bundles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registration_id: Option<SignalRegistrationId>,

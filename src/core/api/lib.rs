@@ -27,6 +27,8 @@
 
 pub mod alarm;
 #[cfg(feature = "state-machine")]
+pub mod backend_key;
+#[cfg(feature = "state-machine")]
 pub mod backup;
 pub mod bundle;
 pub mod check;

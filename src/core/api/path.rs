@@ -5,7 +5,7 @@
 //! `_`, `.` and `~`. A proxy may change this encoding; see [`normalized`]. A proxy that decodes
 //! `/`, or resolves the names `.` and `..`, makes such users unreachable.
 
-use oncekey_types::{BackupId, DeviceId, Epoch, HashRange, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, BackupId, Epoch, HashRange, TimestampMs, UserId};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode, utf8_percent_encode,
 };
@@ -110,25 +110,25 @@ pub fn diagnosis(user: &UserId, sender: Option<&UserId>) -> String {
     }
 }
 
-pub fn device(user: &UserId, device: DeviceId) -> String {
+pub fn device(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
     device_path(DEVICE, user, device)
 }
 
 /// Path and query of a removal that its caller took at `time`.
-pub fn remove_device(user: &UserId, device: DeviceId, time: TimestampMs) -> String {
+pub fn remove_device(user: &UserId, device: impl Into<AnyDeviceId>, time: TimestampMs) -> String {
     format!("{}?time={}", self::device(user, device), time.0)
 }
 
-pub fn keys(user: &UserId, device: DeviceId) -> String {
+pub fn keys(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
     device_path(KEYS, user, device)
 }
 
 /// Path and query of a count that also lists the ids in each pool.
-pub fn keys_with_ids(user: &UserId, device: DeviceId) -> String {
+pub fn keys_with_ids(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
     format!("{}?list={}", keys(user, device), crate::keys::LIST_IDS)
 }
 
-pub fn access_key(user: &UserId, device: DeviceId) -> String {
+pub fn access_key(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
     device_path(ACCESS_KEY, user, device)
 }
 
@@ -174,8 +174,12 @@ fn segment(user: &UserId) -> String {
     utf8_percent_encode(user.as_str(), SEGMENT).to_string()
 }
 
-fn device_path(route: &str, user: &UserId, device: DeviceId) -> String {
-    route.replace("{user}", &segment(user)).replace("{device}", &device.to_string())
+fn device_segment(device: impl Into<AnyDeviceId>) -> String {
+    utf8_percent_encode(&device.into().to_string(), SEGMENT).to_string()
+}
+
+fn device_path(route: &str, user: &UserId, device: impl Into<AnyDeviceId>) -> String {
+    route.replace("{user}", &segment(user)).replace("{device}", &device_segment(device))
 }
 
 fn restore_path(route: &str, backup: BackupId, epoch: Epoch) -> String {
@@ -183,28 +187,31 @@ fn restore_path(route: &str, backup: BackupId, epoch: Epoch) -> String {
 }
 
 /// Path and query of [`EVENTS`].
-pub fn events(user: &UserId, device: DeviceId) -> String {
-    format!("{EVENTS}?user={}&device={device}", segment(user))
+pub fn events(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
+    format!("{EVENTS}?user={}&device={}", segment(user), device_segment(device))
 }
 
 /// A device's name in the signatures of its requests: `user/device`, the user percent-encoded as in
 /// paths.
-pub fn key_id(user: &UserId, device: DeviceId) -> String {
-    format!("{}/{device}", segment(user))
+pub fn key_id(user: &UserId, device: impl Into<AnyDeviceId>) -> String {
+    format!("{}/{}", segment(user), device_segment(device))
 }
 
 /// Parses a [`key_id`]. As in paths, any character of the user's name may be percent-encoded.
-pub fn device_of_key_id(text: &str) -> Option<(UserId, DeviceId)> {
+pub fn device_of_key_id(text: &str) -> Option<(UserId, AnyDeviceId)> {
     let (user, device) = text.rsplit_once('/')?;
-    parse_device(user, device)
+    // A device that signs has a number.
+    let number = device.parse::<AnyDeviceId>().ok()?.number()?;
+    Some((user_of_segment(user)?, number.into()))
 }
 
 /// The device that the query of [`events`] names.
-pub fn device_of_events(query: &str) -> Option<(UserId, DeviceId)> {
+pub fn device_of_events(query: &str) -> Option<(UserId, AnyDeviceId)> {
     // Some libraries sort the parameters, so either may come first.
-    let (first, second) = query.split_once('&')?;
+    let (first, second) = query.split_once('&').filter(|(_, rest)| !rest.contains('&'))?;
     let (user, device) = if first.starts_with("user=") { (first, second) } else { (second, first) };
-    parse_device(user.strip_prefix("user=")?, device.strip_prefix("device=")?)
+    let user = user_of_segment(user.strip_prefix("user=")?)?;
+    Some((user, device_of_segment(device.strip_prefix("device=")?)?))
 }
 
 /// The user whose name is percent-encoded in `text`.
@@ -212,17 +219,14 @@ pub fn user_of_segment(text: &str) -> Option<UserId> {
     UserId::new(percent_decode_str(text).decode_utf8().ok()?).ok()
 }
 
-fn parse_device(user: &str, device: &str) -> Option<(UserId, DeviceId)> {
-    let id: DeviceId = device.parse().ok()?;
-    // Only the canonical spelling of a device id is accepted.
-    if id.to_string() != device {
-        return None;
-    }
-    Some((user_of_segment(user)?, id))
+/// The device whose number or percent-encoded name is `text`.
+pub fn device_of_segment(text: &str) -> Option<AnyDeviceId> {
+    percent_decode_str(text).decode_utf8().ok()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use oncekey_types::DeviceId;
     use proptest::prelude::*;
 
     use super::*;
@@ -239,12 +243,12 @@ mod tests {
             prop_assert_eq!(percent_decode_str(segment).decode_utf8().unwrap(), name);
             let target = events(&id, DeviceId(7));
             let query = target.strip_prefix("/v1/events?").unwrap();
-            prop_assert_eq!(device_of_events(query), Some((id.clone(), DeviceId(7))));
+            prop_assert_eq!(device_of_events(query), Some((id.clone(), DeviceId(7).into())));
             let sorted = format!("device=7&user={segment}");
-            prop_assert_eq!(device_of_events(&sorted), Some((id.clone(), DeviceId(7))));
+            prop_assert_eq!(device_of_events(&sorted), Some((id.clone(), DeviceId(7).into())));
             let name = key_id(&id, DeviceId(7));
             prop_assert!(name.bytes().all(|byte| byte.is_ascii_graphic()), "{}", name);
-            prop_assert_eq!(device_of_key_id(&name), Some((id, DeviceId(7))));
+            prop_assert_eq!(device_of_key_id(&name), Some((id, DeviceId(7).into())));
         }
     }
 
@@ -256,10 +260,10 @@ mod tests {
             ("%61%2fb/7", "a/b"),
             ("a/b/7", "a/b"),
         ] {
-            let device = (UserId::new(name).unwrap(), DeviceId(7));
+            let device = (UserId::new(name).unwrap(), DeviceId(7).into());
             assert_eq!(device_of_key_id(text), Some(device), "{text}");
         }
-        for text in ["", "bob", "bob/", "/7", "bob/x", "%ff/7"] {
+        for text in ["", "bob", "bob/", "/7", "bob/x", "bob/07", "%ff/7"] {
             assert_eq!(device_of_key_id(text), None, "{text}");
         }
     }

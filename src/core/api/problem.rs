@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use oncekey_types::{DeviceId, Epoch, InstallationId, PreKeyKind, Seq, TimestampMs};
+use oncekey_types::{AnyDeviceId, DeviceId, Epoch, InstallationId, PreKeyKind, Seq, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use crate::{later, prekey_status::OneTimePreKeyStatus};
@@ -129,8 +129,8 @@ codes! {
     /// The token was issued to a different user than the one in the path. Send a token of that
     /// user.
     UserMismatch = "user_mismatch", 403, "The token belongs to another user", No;
-    /// The token lacks a scope or a claim that the operation requires. Get a token that has the one
-    /// named in `detail`.
+    /// The token lacks a scope or a claim that the operation requires, or the backend key lacks a
+    /// right. Get one that has what `detail` names.
     ScopeMissing = "scope_missing", 403, "The token lacks a required scope", No;
     /// The admin listener got no valid client certificate of an operator; `detail` says what is
     /// wrong with it. Create one with `oncekey certs operator`.
@@ -339,6 +339,12 @@ pub struct Extensions {
     pub kind: Option<PreKeyKind>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<DeviceId>,
+    /// The name of the device, if it has one. `device` is then only a placeholder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
+    /// All devices of a fetch that are not registered, if there are several. `device` is the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<AnyDeviceId>,
     /// A time that the servers would have accepted in the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<TimestampMs>,

@@ -1,6 +1,8 @@
 //! The public data of a user. Reading it consumes no prekeys; those come in a
 //! [`bundle`](crate::bundle).
 
+use std::ops::Not;
+
 use oncekey_tlog::Proof;
 use oncekey_types::{
     ByteString, DeviceId, InstallationId, Seq, SignalRegistrationId, TimestampMs, UnixSeconds,
@@ -9,7 +11,11 @@ use oncekey_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Problem, later};
+use crate::{
+    Problem,
+    keys::{PoolCount, null_as_default},
+    later,
+};
 
 /// A query that makes an erasure fail if the name has never had a user, which catches typing
 /// errors. Without it, an unused name is erased too, so that no later import can create a user with
@@ -44,6 +50,9 @@ pub struct User {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Device {
     pub device: DeviceId,
+    /// The name of the device, if it has one. `device` is then only a placeholder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_name: Option<String>,
     /// A number that the servers raise with each new installation of the device.
     pub installation: InstallationId,
     /// The registration id for libsignal, as in its bundles.
@@ -64,6 +73,9 @@ pub struct Device {
     #[serde(default, skip_serializing_if = "ByteString::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = oncekey_types::openapi::Signature))]
     pub authentication_signature: ByteString,
+    /// The device's pools, if the request has asked for `counts`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pools: Option<Vec<PoolCount>>,
 }
 
 /// `POST` [`USERS`](crate::path::USERS): read the devices of several users. Each user is read
@@ -75,6 +87,10 @@ pub struct ReadUsers {
     /// 1 to [`USERS_PER_FETCH_MAX`](oncekey_types::limits::USERS_PER_FETCH_MAX) users, each once.
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 64))]
     pub users: Vec<UserId>,
+    /// If true, each device comes with the counts of its `pools`. Only a backend may ask for them.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[cfg_attr(feature = "openapi", schema(nullable))]
+    pub counts: bool,
 }
 
 /// Reply to [`ReadUsers`].

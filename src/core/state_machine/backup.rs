@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oncekey_types::{ByteString, DeviceId, InstallationId, UserHash, UserId};
+use oncekey_types::{AnyDeviceId, ByteString, InstallationId, UserHash, UserId};
 
 use crate::{
     command::{DeviceInfo, DeviceList},
@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredDevice {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     /// It is lower for a device that has registered earlier.
     pub first_installation: InstallationId,
     pub info: DeviceInfo,

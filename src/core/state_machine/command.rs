@@ -6,13 +6,14 @@
 
 use oncekey_tlog::{Hash, Listed, label_of, vrf};
 use oncekey_types::{
-    AccessKeyHash, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange, HashedAccessKey,
-    IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq, SignalRegistrationId, TimestampMs,
-    UnixSeconds, UserId,
+    AccessKeyHash, AnyDeviceId, BackupId, ByteString, CallerId, DeviceId, Epoch, HashRange,
+    HashedAccessKey, IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq,
+    SignalRegistrationId, TimestampMs, UnixSeconds, UserId,
     key::{self, IdentityKey, IdentityKind, OneTimePreKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
 
+pub use crate::retry::Devices;
 use crate::{
     digest,
     origin::{EpochSignature, ShardOrigin},
@@ -215,7 +216,7 @@ impl DeviceList {
     /// neither would matching one key, because another device can claim that key as its own.
     pub(crate) fn has(
         &self,
-        device: DeviceId,
+        device: AnyDeviceId,
         identity_key: &IdentityKey,
         authentication_key: &ByteString,
     ) -> bool {
@@ -230,7 +231,7 @@ impl DeviceList {
 /// A device on a device list, with its keys in the same format as in a registration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedDevice {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub identity_key: IdentityKey,
     pub authentication_key: ByteString,
 }
@@ -252,7 +253,7 @@ impl Credentials {
 /// A device of the user, and the authentication key that has signed a request in its name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Signer {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub key: ByteString,
 }
 
@@ -269,14 +270,14 @@ pub enum Token {
     /// The API key of the application's backend.
     Backend,
     /// A token of the user that names this device.
-    Device(DeviceId),
+    Device(AnyDeviceId),
 }
 
 /// Atomically publishes keys of a device, and registers it if necessary. Used keys are skipped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PublishKeys {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     /// When the caller took the request. It orders the device's writes, and a retry has the same.
     /// That of an import is zero, so every other write is later.
     pub time: TimestampMs,
@@ -406,7 +407,7 @@ impl PoolUpload {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoveDevice {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     /// See [`PublishKeys::time`].
     pub time: TimestampMs,
     pub by: Credentials,
@@ -434,7 +435,7 @@ pub struct PutDeviceList {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PutAccessKey {
     pub user: UserId,
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub key: HashedAccessKey,
     pub by: Credentials,
 }
@@ -465,16 +466,14 @@ pub enum Caller {
 pub struct OnBehalfOf {
     pub user: CallerId,
     /// The calling device, which then has a rate limit of its own.
-    pub device: Option<DeviceId>,
+    pub device: Option<AnyDeviceId>,
 }
 
 /// Asks for a bundle from each of a user's devices, and takes one-time prekeys for these bundles.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fetch {
     pub user: UserId,
-    /// 1 to [`DEVICES_PER_USER_MAX`](oncekey_types::limits::DEVICES_PER_USER_MAX) devices in
-    /// ascending order; `None` for all devices.
-    pub devices: Option<Vec<DeviceId>>,
+    pub devices: Devices,
     /// The requested kinds of one-time prekeys, in ascending order. Each device gives at most one
     /// key of each kind.
     pub kinds: Vec<PreKeyKind>,
@@ -508,11 +507,6 @@ impl Fetch {
         let is_optional = kind.is_kem() && self.kinds.contains(&PreKeyKind::X25519);
         self.require_one_time_prekey && !is_optional
     }
-
-    /// Whether the fetch asks for the bundle of `device`.
-    pub(crate) fn includes(&self, device: DeviceId) -> bool {
-        self.devices.as_ref().is_none_or(|requested| requested.binary_search(&device).is_ok())
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -542,7 +536,7 @@ pub enum RestoreStep {
     },
     /// Removes a device that the backup has. This step must come after all `Put` steps, and needs
     /// [`ClusterVersion::SECOND`].
-    Remove { user: UserId, device: DeviceId },
+    Remove { user: UserId, device: AnyDeviceId },
 }
 
 impl RestoreStep {
@@ -710,7 +704,7 @@ impl PublishKeys {
         let one_time_prekeys = OneTimePreKey::samples(device.0, ids);
         Self {
             user,
-            device,
+            device: device.into(),
             time: TimestampMs(1),
             epoch: None,
             mode: PublishMode::Register,

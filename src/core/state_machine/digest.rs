@@ -1,10 +1,11 @@
 //! Digests to compare users, callers, devices and keys.
 //!
 //! A *tag* is a truncated hash that stands in for a value in the state. In the formulas, `lp(x)` is
-//! `x` with a length prefix, `u16 length of x ‖ x`. Numbers are big-endian.
+//! `x` with a length prefix, `u16 length of x ‖ x`. Numbers are big-endian, and a device is
+//! written as by [`AnyDeviceId::to_bytes`].
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, IdempotencyKey, SignalRegistrationId, UserId,
+    AnyDeviceId, ByteString, CallerId, Epoch, IdempotencyKey, SignalRegistrationId, UserId,
     key::{IdentityKey, SignedPreKey},
 };
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,8 @@ pub(crate) struct InstallationTag(pub(crate) u64);
 
 /// Names a token bucket: a short hash of the caller, followed by a shorter one of the calling and
 /// the target device. Callers with the same tag share a bucket, which is very unlikely among the
-/// few callers of one user. A few pairs of devices with ids above 6 do share one, which only lowers
-/// their limit.
+/// few callers of one user. A few pairs of devices with names or with numbers above 6 do share one,
+/// which only lowers their limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CallerTag(pub(crate) u64);
 
@@ -27,10 +28,10 @@ impl CallerTag {
     const DEVICES: u64 = 0xffff;
 
     /// The tag of the same caller's bucket for fetches of the device `target`, from the device
-    /// `calling`. Its last two bytes are those of `XXH3-64(u32 target [‖ u32 calling])`.
-    pub(crate) fn between(self, calling: Option<DeviceId>, target: DeviceId) -> Self {
-        let mut devices = target.0.to_be_bytes().to_vec();
-        devices.extend(calling.iter().flat_map(|calling| calling.0.to_be_bytes()));
+    /// `calling`. Its last two bytes are those of `XXH3-64(target [‖ calling])`.
+    pub(crate) fn between(self, calling: Option<AnyDeviceId>, target: AnyDeviceId) -> Self {
+        let mut devices = target.to_bytes();
+        calling.iter().for_each(|calling| calling.append_to(&mut devices));
         Self(self.0 & !Self::DEVICES | xxh3_64(&devices) & Self::DEVICES)
     }
 
@@ -144,16 +145,16 @@ pub(crate) fn caller(user: &UserId, caller: Option<&CallerId>) -> CallerTag {
     CallerTag(hash.finish_short())
 }
 
-/// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ u32 device ‖ lp(identity key)
+/// The first eight bytes of `SHA-256(lp("Oncekey v1 installation") ‖ device ‖ lp(identity key)
 /// ‖ lp(authentication key) [‖ u32 registration id])`.
 pub(crate) fn installation(
-    device: DeviceId,
+    device: AnyDeviceId,
     identity: &IdentityKey,
     authentication_key: &ByteString,
     registration_id: Option<SignalRegistrationId>,
 ) -> InstallationTag {
     let mut hash = Hash::new("Oncekey v1 installation");
-    hash.u32(device.0);
+    hash.0.update(device.to_bytes());
     hash.lp(&identity.key.0);
     hash.lp(&authentication_key.0);
     if let Some(registration_id) = registration_id {

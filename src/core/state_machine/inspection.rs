@@ -2,7 +2,7 @@
 //! get, but no keys.
 
 use oncekey_types::{
-    CallerId, DeviceId, Epoch, PreKeyKind, TimestampMs, UnixSeconds, UserId, key::IdentityKind,
+    AnyDeviceId, CallerId, Epoch, PreKeyKind, TimestampMs, UnixSeconds, UserId, key::IdentityKind,
 };
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,7 @@ pub struct InspectedAccount {
     /// The device list, as the transparency log should have it.
     pub list: ListVersion,
     /// The device ids on the device list, whether these devices are registered or not.
-    pub listed_devices: Vec<DeviceId>,
+    pub listed_devices: Vec<AnyDeviceId>,
     pub account_key_reset: Option<AccountKeyReset>,
     pub access_key_time: Option<TimestampMs>,
     /// The limit on fetches by all holders of the access key together, unless it is disabled.
@@ -69,7 +69,7 @@ pub struct Allowance {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InspectedDevice {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub identity_kind: IdentityKind,
     /// Whether the device signs its requests. Otherwise it uses tokens.
     pub signs: bool,

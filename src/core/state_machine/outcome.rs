@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use oncekey_tlog::{Agreement, Hash, Proof};
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, HashedAccessKey, InstallationId,
+    AccessKeyHash, AnyDeviceId, ByteString, Epoch, HashRange, HashedAccessKey, InstallationId,
     LogIndex, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId, SignedPreKeyId, TimestampMs,
     UnixSeconds, UserId, key::IdentityKey, limits::UPLOAD_MAX, plural,
 };
@@ -144,7 +144,7 @@ pub struct Fetched {
 /// The keys that a sender needs to start a session with one device.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bundle {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub installation: InstallationId,
     pub info: DeviceInfo,
     /// The result for each requested kind, in the order of the request.
@@ -169,14 +169,14 @@ pub enum Refusal {
     #[error("the user has no registered device")]
     UnknownUser,
     #[error("device {device} is not registered")]
-    UnknownDevice { device: DeviceId },
+    UnknownDevice { device: AnyDeviceId },
     #[error("the user already has the maximum of {limit} devices; remove one first")]
     TooManyDevices { limit: u32 },
     /// A number is too far above the last one. The limit keeps a single write from using up all the
     /// remaining numbers.
     #[error("the sequence number or epoch {given} is too far ahead; use at most {highest}")]
     NumberTooHigh { given: u64, highest: u64 },
-    #[error("the {kind} pool has {}; {given} more would exceed the limit of {limit}", plural(.count, "one-time prekey"))]
+    #[error("the {kind} pool has {}; {given} more would exceed the limit of {limit}; send fewer, or `replace` the pool", plural(.count, "one-time prekey"))]
     PoolFull { kind: PreKeyKind, count: u32, given: u32, limit: u32 },
     #[error("the device already has the maximum of {limit} kinds of one-time prekeys")]
     TooManyKinds { limit: u32 },
@@ -209,7 +209,7 @@ pub enum Refusal {
     #[error("the idempotency key was used for a different request; use a new key for each request")]
     IdempotencyKeyReused,
     #[error("no one-time prekey of kind {kind} is available for device {device}")]
-    OneTimePreKeyRequired { device: DeviceId, kind: PreKeyKind, withheld: bool },
+    OneTimePreKeyRequired { device: AnyDeviceId, kind: PreKeyKind, withheld: bool },
     /// The keys were made for another epoch, before the cluster was restored from a backup.
     #[error(
         "the write is for epoch {given}, but the cluster is in epoch {current}; generate new prekeys for that epoch"
@@ -336,6 +336,9 @@ pub enum Refusal {
          milliseconds at which you took the request"
     )]
     ErasureNeedsTime,
+    /// A fetch names several devices that are not registered.
+    #[error("{} of these devices are not registered", .devices.len())]
+    UnknownDevices { devices: Vec<AnyDeviceId> },
 }
 
 /// What has happened after the time of a write, and so refuses it.
@@ -385,7 +388,7 @@ impl core::fmt::Display for Malformed {
 /// period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccountKeyReset {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     /// The approval is for this installation, and ends with it.
     pub installation: InstallationId,
     /// The log time from which the device may replace the key.
@@ -451,7 +454,7 @@ pub struct UserView {
 /// The public data of a device.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeviceView {
-    pub device: DeviceId,
+    pub device: AnyDeviceId,
     pub installation: InstallationId,
     pub info: DeviceInfo,
     pub authentication_key: ByteString,

@@ -4,7 +4,7 @@
 
 use oncekey_tlog::Hash;
 use oncekey_types::{
-    AccessKeyHash, ByteString, DeviceId, Epoch, HashRange, OneTimePreKeyId, Seq, ShardId,
+    AccessKeyHash, AnyDeviceId, ByteString, Epoch, HashRange, OneTimePreKeyId, Seq, ShardId,
     TimestampMs, UnixSeconds, UserHash, UserId,
 };
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,8 @@ use crate::{
     command::Fetch,
     inspection::{Inspect, Inspection},
     outcome::{
-        DeviceSummary, DeviceView, Outcome, PeekedBundles, ShardMeta, TlogHead, TlogProof,
-        TlogQueued, UserView,
+        DeviceSummary, DeviceView, Outcome, PeekedBundles, PoolSummary, ShardMeta, TlogHead,
+        TlogProof, TlogQueued, UserView,
     },
     record::{
         Key, Kind, Value,
@@ -42,13 +42,13 @@ pub enum Query {
     Peek {
         user: UserId,
         /// The devices; `None` for all.
-        devices: Option<Vec<DeviceId>>,
+        devices: Option<Vec<AnyDeviceId>>,
     },
     /// A read of the transparency log, which is in the first shard, or of any shard's queue for
     /// that log.
     Tlog(ShardId, TlogQuery),
     /// How many keys a device has left. The server also makes the device's events from it.
-    Summary { user: UserId, device: DeviceId, now: UnixSeconds, list: Listing },
+    Summary { user: UserId, device: AnyDeviceId, now: UnixSeconds, list: Listing },
     /// The shard's range of users and its origin.
     Meta(ShardId),
     /// The outcome that a publish would have. It changes nothing.
@@ -60,6 +60,8 @@ pub enum Query {
     /// The same as `DryRun`, by the rules of at least this cluster version, which an idle shard may
     /// not have heard of. It needs [`ClusterVersion::SECOND`].
     DryRunUnder(Box<DryRun>, ClusterVersion),
+    /// The same as `User`, with the counts of each device. It needs [`ClusterVersion::SECOND`].
+    CountedUser { user: UserId, now: UnixSeconds },
 }
 
 /// What a [`Query::Summary`] lists besides the counts.
@@ -87,6 +89,7 @@ impl Query {
     pub fn user(&self) -> Option<&UserId> {
         match self {
             Self::User { user }
+            | Self::CountedUser { user, .. }
             | Self::AccessKey { user }
             | Self::Peek { user, .. }
             | Self::Summary { user, .. } => Some(user),
@@ -139,6 +142,8 @@ pub enum QueryResult {
     Inspection(Box<Inspection>),
     /// The outcome, and the devices that the user has without the publish.
     DryRunUnder(Outcome, Vec<RegisteredDevice>),
+    /// The user, and the pools of each of its devices.
+    CountedUser(Option<UserView>, Vec<Vec<PoolSummary>>),
 }
 
 /// Answers `query` from `state`.
@@ -159,6 +164,9 @@ pub fn answer(state: &impl StateRead, query: &Query) -> Result<QueryResult, Appl
     Ok(match query {
         Query::Meta(_) => QueryResult::Meta(meta(state)?),
         Query::User { user } => QueryResult::User(user_view(state, user)?),
+        Query::CountedUser { user, now } => {
+            QueryResult::CountedUser(user_view(state, user)?, pools_of_all(state, user, *now)?)
+        }
         Query::Peek { user, devices } => QueryResult::Peek(peek(state, user, devices.as_deref())?),
         Query::Summary { user, device, now, list } => {
             QueryResult::Summary(summary(state, user, *device, *now, *list)?)
@@ -245,7 +253,7 @@ pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFaul
         touch(CallerOverflowKey(user).to_bytes())?;
     }
 
-    for entry in account.devices.iter().filter(|entry| fetch.includes(entry.device)) {
+    for entry in account.devices.iter().filter(|entry| fetch.devices.includes(entry.device)) {
         touch(DeviceKey(user, entry.device).to_bytes())?;
         let pools = fetch.kinds.iter().filter_map(|kind| entry.pool(*kind));
         for pool in pools.filter(|pool| pool.count() > 0) {
@@ -260,7 +268,7 @@ pub fn read_ahead(state: &impl StateRead, fetch: &Fetch) -> Result<(), ApplyFaul
 fn summary(
     state: &impl StateRead,
     user: &UserId,
-    device: DeviceId,
+    device: AnyDeviceId,
     now: UnixSeconds,
     list: Listing,
 ) -> Result<Option<DeviceSummary>, ApplyFault> {
@@ -269,21 +277,7 @@ fn summary(
     let record = self::device(state, user, device)?;
     let signs = record.signs();
 
-    let mut pools = Vec::with_capacity(entry.pools.len());
-    for pool in &entry.pools {
-        let mut summary = pool_summary(&record, pool);
-        if list.ids || pool.kind.has_expiry() {
-            let mut index =
-                read(state, &PoolIndexKey(user, device, pool.kind))?.unwrap_or_default();
-            let mut waiting = index.take_waiting(pool)?;
-
-            // Lifetimes differ, so an expired key can be anywhere in the pool.
-            waiting.retain(|key| !key.has_expired(now));
-            summary.count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
-            summary.ids = list.ids.then(|| ranges(waiting.iter().map(|key| key.id)));
-        }
-        pools.push(summary);
-    }
+    let pools = pools(state, user, entry, &record, now, list)?;
 
     Ok(Some(DeviceSummary {
         installation: entry.installation,
@@ -302,6 +296,46 @@ fn summary(
         },
         account_key_reset: account.account_key_reset,
     }))
+}
+
+/// Counts the keys in the pools of the device with this `entry` and `record`.
+fn pools(
+    state: &impl StateRead,
+    user: &UserId,
+    entry: &DeviceEntry,
+    record: &Device,
+    now: UnixSeconds,
+    list: Listing,
+) -> Result<Vec<PoolSummary>, ApplyFault> {
+    let mut pools = Vec::with_capacity(entry.pools.len());
+    for pool in &entry.pools {
+        let mut summary = pool_summary(record, pool);
+        if list.ids || pool.kind.has_expiry() {
+            let mut index =
+                read(state, &PoolIndexKey(user, entry.device, pool.kind))?.unwrap_or_default();
+            let mut waiting = index.take_waiting(pool)?;
+
+            // Lifetimes differ, so an expired key can be anywhere in the pool.
+            waiting.retain(|key| !key.has_expired(now));
+            summary.count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
+            summary.ids = list.ids.then(|| ranges(waiting.iter().map(|key| key.id)));
+        }
+        pools.push(summary);
+    }
+    Ok(pools)
+}
+
+/// Counts the keys of each device of `user`, in the order of their ids.
+fn pools_of_all(
+    state: &impl StateRead,
+    user: &UserId,
+    now: UnixSeconds,
+) -> Result<Vec<Vec<PoolSummary>>, ApplyFault> {
+    let count = |entry: &DeviceEntry| {
+        let record = device(state, user, entry.device)?;
+        pools(state, user, entry, &record, now, Listing::NOTHING)
+    };
+    account(state, user)?.unwrap_or_default().devices.iter().map(count).collect()
 }
 
 /// Answers [`Query::User`]. A user with a device list is returned even if no device is registered,
@@ -332,7 +366,7 @@ fn user_view(state: &impl StateRead, user: &UserId) -> Result<Option<UserView>, 
 fn peek(
     state: &impl StateRead,
     user: &UserId,
-    requested: Option<&[DeviceId]>,
+    requested: Option<&[AnyDeviceId]>,
 ) -> Result<Option<PeekedBundles>, ApplyFault> {
     let Some(account) = account(state, user)? else { return Ok(None) };
     if requested.is_some_and(|requested| !requested.iter().all(|device| account.has(*device))) {
@@ -373,7 +407,11 @@ fn account(state: &impl StateRead, user: &UserId) -> Result<Option<Account>, App
 }
 
 /// Reads the record of a device that has an entry in its account, so the record must exist.
-fn device(state: &impl StateRead, user: &UserId, device: DeviceId) -> Result<Device, ApplyFault> {
+fn device(
+    state: &impl StateRead,
+    user: &UserId,
+    device: AnyDeviceId,
+) -> Result<Device, ApplyFault> {
     let record = read(state, &DeviceKey(user, device))?;
     Ok(record.ok_or_else(|| missing(Kind::Device))?)
 }

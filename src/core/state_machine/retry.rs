@@ -1,6 +1,6 @@
 //! What a fetch has taken from the pools. A shard remembers it, so that retries get the same keys.
 
-use oncekey_types::{DeviceId, InstallationId, PreKeyKind, UserId, key::OneTimePreKey};
+use oncekey_types::{AnyDeviceId, InstallationId, PreKeyKind, UserId, key::OneTimePreKey};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::{IdempotencyTag, UserTag};
@@ -34,7 +34,7 @@ pub struct Retry {
 /// record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Issued {
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     pub(crate) installation: InstallationId,
     /// The result for each requested kind. An issued key is given by its position in its pool.
     pub(crate) one_time_prekeys: Vec<(PreKeyKind, OneTimePreKeyResult<u64>)>,
@@ -54,11 +54,37 @@ impl Issued {
     }
 }
 
+/// The devices that a fetch asks for. A list has 1 to
+/// [`DEVICES_PER_USER_MAX`](oncekey_types::limits::DEVICES_PER_USER_MAX), in ascending order. The
+/// variants are persisted: never reorder or reuse them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Devices {
+    All,
+    /// The fetch is refused unless all of these are registered.
+    Exactly(Vec<AnyDeviceId>),
+    /// Those of these that are registered, if any. It needs the second cluster version.
+    Among(Vec<AnyDeviceId>),
+}
+
+impl Devices {
+    /// The devices that are named, or `None` for all.
+    pub fn listed(&self) -> Option<&[AnyDeviceId]> {
+        match self {
+            Self::All => None,
+            Self::Exactly(devices) | Self::Among(devices) => Some(devices),
+        }
+    }
+
+    pub fn includes(&self, device: AnyDeviceId) -> bool {
+        self.listed().is_none_or(|listed| listed.binary_search(&device).is_ok())
+    }
+}
+
 /// What a fetch has asked for. A retry must ask for the same.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct FetchParams {
     pub(crate) user: UserTag,
-    pub(crate) devices: Option<Vec<DeviceId>>,
+    pub(crate) devices: Devices,
     pub(crate) kinds: Vec<PreKeyKind>,
     pub(crate) require_one_time_prekey: bool,
 }

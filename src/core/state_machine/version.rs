@@ -31,7 +31,8 @@ impl ClusterVersion {
 
     /// The version of release 0.2. A publish is applied whole or refused, an installation that has
     /// ended stays away, and an erasure can have a time. The first upload after a restore or an
-    /// import adds no keys, a restore can remove devices, and backups are packed.
+    /// import adds no keys, a restore can remove devices, and backups are packed. Devices can have
+    /// names, a fetch can skip unknown devices, and a read of a user can count its keys.
     pub const SECOND: Self = Self(2);
 
     /// The highest version that this binary supports.

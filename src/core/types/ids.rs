@@ -39,7 +39,7 @@ impl ShardId {
 }
 
 numeric_id! {
-    /// A device of a user. Chosen by the application, unique within the user.
+    /// The number of a device. Chosen by the application, unique within the user.
     #[derive(Debug)]
     DeviceId(u32)
 }

@@ -22,6 +22,7 @@ mod access_key;
 mod backup;
 mod bytes;
 mod debug;
+mod device;
 mod escaped;
 mod ids;
 pub mod key;
@@ -39,6 +40,7 @@ mod time;
 pub use access_key::{AccessKey, AccessKeyHash, HashedAccessKey};
 pub use backup::{BackupId, InvalidBackupId};
 pub use bytes::ByteString;
+pub use device::{AnyDeviceId, DeviceName};
 pub use escaped::{Escaped, escape_output};
 pub use ids::{
     DeviceId, Epoch, InstallationId, LogIndex, NodeId, OneTimePreKeyId, Seq, ShardId,

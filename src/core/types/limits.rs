@@ -26,6 +26,8 @@ pub const LABEL_MAX_BYTES: usize = 64;
 
 /// Length of a user id in bytes.
 pub const USER_ID_MAX_BYTES: usize = 255;
+/// Length of the name of a device in bytes.
+pub const DEVICE_NAME_MAX_BYTES: usize = 64;
 /// Length of a caller id in bytes.
 pub const CALLER_ID_MAX_BYTES: usize = 255;
 /// Length of the name of a cluster in bytes.

@@ -7,13 +7,13 @@ use alloc::format;
 
 use utoipa::{
     PartialSchema, ToSchema,
-    openapi::{ObjectBuilder, RefOr, Schema, Type},
+    openapi::{ObjectBuilder, RefOr, Schema, Type, schema::SchemaType},
 };
 
 use crate::{
-    AccessKeyHash, BackupId, ByteString, DeviceId, Epoch, IdempotencyKey, InstallationId, LogIndex,
-    NodeId, OneTimePreKeyId, PreKeyKind, Seq, ShardId, SignalRegistrationId, SignedPreKeyId,
-    TimestampMs, UnixSeconds, UserId, limits,
+    AccessKeyHash, AnyDeviceId, BackupId, ByteString, DeviceId, Epoch, IdempotencyKey,
+    InstallationId, LogIndex, NodeId, OneTimePreKeyId, PreKeyKind, Seq, ShardId,
+    SignalRegistrationId, SignedPreKeyId, TimestampMs, UnixSeconds, UserId, limits,
 };
 
 macro_rules! numbers {
@@ -36,7 +36,7 @@ macro_rules! numbers {
 numbers! {
     NodeId(u64) = "A node of the cluster.";
     ShardId(u16) = "A shard.";
-    DeviceId(u32) = "A device of a user.";
+    DeviceId(u32) = "The number of a device.";
     InstallationId(u32) = "An installation of a device; grows with every new one.";
     SignalRegistrationId(u32) = "The registration id of libsignal. The device chooses it.";
     SignedPreKeyId(u32) = "A signed prekey of a device.";
@@ -71,6 +71,19 @@ names! {
     IdempotencyKey, limits::IDEMPOTENCY_KEY_MAX_BYTES, Some("^[!-~]+$"),
         "An idempotency key: 1 to {} visible ASCII characters.";
 }
+
+/// It has no type, because generated clients need extra code or libraries for a choice of two.
+impl PartialSchema for AnyDeviceId {
+    fn schema() -> RefOr<Schema> {
+        let description = format!(
+            "A device of a user: an integer of 32 bits, or a name of 1 to {} bytes of UTF-8.",
+            limits::DEVICE_NAME_MAX_BYTES
+        );
+        ObjectBuilder::new().schema_type(SchemaType::AnyValue).description(Some(description)).into()
+    }
+}
+
+impl ToSchema for AnyDeviceId {}
 
 impl PartialSchema for PreKeyKind {
     fn schema() -> RefOr<Schema> {

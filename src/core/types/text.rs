@@ -19,8 +19,8 @@ pub enum TextError {
     /// An idempotency key has a space, a control character or a character outside ASCII.
     #[error("has a character that is not visible ASCII")]
     NotVisibleAscii,
-    /// A user id is `.` or `..`. User ids appear in URL paths, where such a segment would resolve
-    /// to a different path.
+    /// The name of a user or a device is `.` or `..`. Names appear in URL paths, where such a
+    /// segment would resolve to a different path.
     #[error("must not be `.` or `..`")]
     DotSegment,
 }
@@ -128,7 +128,7 @@ fn any_text(_: &str) -> Result<(), TextError> {
     Ok(())
 }
 
-fn path_segment(text: &str) -> Result<(), TextError> {
+pub(crate) fn check_path_segment(text: &str) -> Result<(), TextError> {
     if [".", ".."].contains(&text) { Err(TextError::DotSegment) } else { Ok(()) }
 }
 
@@ -143,7 +143,7 @@ fn visible_ascii(text: &str) -> Result<(), TextError> {
 text_id! {
     /// The owner of devices: an opaque UTF-8 string of 1 to
     /// [`USER_ID_MAX_BYTES`](limits::USER_ID_MAX_BYTES) bytes, except `.` and `..`.
-    UserId, limits::USER_ID_MAX_BYTES, path_segment
+    UserId, limits::USER_ID_MAX_BYTES, check_path_segment
 }
 text_id! {
     /// Who fetches a bundle, for rate limits and idempotency: an opaque UTF-8 string of 1 to

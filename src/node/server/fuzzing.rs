@@ -11,7 +11,7 @@ use axum::{
 use oncekey_api::{Problem, keys, path};
 use oncekey_http::{Pem, PemError};
 use oncekey_state_machine::command;
-use oncekey_types::{DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
+use oncekey_types::{AnyDeviceId, DeviceId, NodeId, TimestampMs, UnixSeconds, UserId, key};
 use oncekey_x3dh::keys::AuthenticationPublic;
 use rustls::pki_types::CertificateDer;
 use tokio::{
@@ -98,7 +98,9 @@ async fn target(mut head: Parts) -> Result<String, Rejection> {
     }
     let params = Params::from_request_parts(&mut head, &()).await?;
     let user = params.get("user")?;
-    let Ok(device) = params.get("device") else { return Ok(path::user(&user) + &key) };
+    let Ok(device) = params.get::<AnyDeviceId>("device") else {
+        return Ok(path::user(&user) + &key);
+    };
     Ok(match query::removal_time(&head.uri) {
         Ok(time) => path::remove_device(&user, device, time),
         Err(_) => path::device(&user, device),
@@ -120,7 +122,7 @@ pub fn publish(
     let mut body: keys::PublishKeys = extract::parse_json(body)?;
     let identity_key = body.identity_key.take().unwrap_or(stored);
     let signed_by = body.authentication_key.as_ref().map(|_| command::Credentials::OPERATOR);
-    let author = publish::Author { user: user.clone(), device, signed_by };
+    let author = publish::Author { user: user.clone(), device: device.into(), signed_by };
     publish::command(author, command::PublishMode::Register, identity_key, body, now)
 }
 

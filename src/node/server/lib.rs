@@ -115,6 +115,7 @@ mod server;
 pub mod standalone;
 mod telemetry;
 pub mod tls;
+mod version;
 pub mod witness;
 
 pub use config::{Config, Draft, Overrides};

@@ -93,7 +93,10 @@ impl RegisteredDevice {
         let registered = Self {
             user: user.clone(),
             device,
-            identity_key: parsed.identity_key.clone().ok_or_else(|| unknown_device(device))?,
+            identity_key: parsed
+                .identity_key
+                .clone()
+                .ok_or_else(|| unknown_device(device.into()))?,
             authentication_key: check::authentication_key(&authentication_key)?,
         };
 
@@ -115,7 +118,7 @@ impl RegisteredDevice {
 
     fn check(&self, body: keys::PublishKeys) -> Result<PublishKeys, Problem> {
         let signed_by = Some(Credentials::OPERATOR);
-        let author = Author { user: self.user.clone(), device: self.device, signed_by };
+        let author = Author { user: self.user.clone(), device: self.device.into(), signed_by };
         let now = Clock::system().now().to_seconds();
         publish::command(author, PublishMode::Register, self.identity_key.clone(), body, now)
     }
@@ -150,9 +153,9 @@ pub fn backend_publish(
 ) -> Result<PublishKeys, Problem> {
     let body: keys::PublishKeys = parse_json(body)?;
     let identity_key =
-        body.identity_key.clone().or(stored).ok_or_else(|| unknown_device(device))?;
+        body.identity_key.clone().or(stored).ok_or_else(|| unknown_device(device.into()))?;
     let now = Clock::system().now().to_seconds();
-    let author = Author { user, device, signed_by: None };
+    let author = Author { user, device: device.into(), signed_by: None };
     publish::command(author, PublishMode::Register, identity_key, body, now)
 }
 

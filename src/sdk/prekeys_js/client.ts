@@ -42,12 +42,12 @@ export type StaleOptions = CallOptions & { allowStale?: boolean };
 export type ReadOptions = StaleOptions & {
   accessKey?: string;
   onBehalfOf?: string;
-  onBehalfOfDevice?: number;
+  onBehalfOfDevice?: wire.DeviceId;
   idempotencyKey?: string;
 };
 /** `list` adds the ids of the one-time prekeys, or the signed prekey and the last-resort keys. */
 export type CountOptions = StaleOptions & { list?: readonly ("ids" | "reusable_keys")[] };
-export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly number[] };
+export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly wire.DeviceId[]; skipUnknownDevices?: boolean };
 /** The epoch rises when the cluster is restored from a backup. */
 export type Reply<T> = T & { epoch: number };
 export type Outcomes<T> = Map<string, T | RefusedError | UnavailableError>;
@@ -78,7 +78,7 @@ export class Client {
    * knows. Send `identity_key` and `registration_id` every time, and `replace_identity_key` only in
    * a registration.
    */
-  async publish(user: string, device: number, keys: wire.Keys, options?: WriteOptions): Promise<Reply<wire.Published>> {
+  async publish(user: string, device: wire.DeviceId, keys: wire.Keys, options?: WriteOptions): Promise<Reply<wire.Published>> {
     const path = `${devicePath(user, device)}/keys`;
     const bodyAt = (time: number) => JSON.stringify({ ...keys, time });
     return this.#write((time) => ({ method: "POST", path, body: bodyAt(time), expects: "added" }), options);
@@ -88,7 +88,7 @@ export class Client {
    * Returns how many keys the cluster has left for a device, and the ids of its signed prekey and
    * last-resort keys.
    */
-  async count(user: string, device: number, options?: CountOptions): Promise<Reply<wire.Counts>> {
+  async count(user: string, device: wire.DeviceId, options?: CountOptions): Promise<Reply<wire.Counts>> {
     const query = options?.list?.length ? `?list=${options.list.join(",")}` : "";
     return this.call({ method: "GET", path: `${devicePath(user, device)}/keys${query}`, expects: "pools" }, options);
   }
@@ -98,7 +98,8 @@ export class Client {
    * in `devices`.
    */
   async fetchBundles(user: string, options: FetchOptions = {}): Promise<Reply<wire.Fetched>> {
-    const body = JSON.stringify({ kinds: options.kinds, devices: options.devices });
+    const { kinds, devices, skipUnknownDevices } = options;
+    const body = JSON.stringify({ kinds, devices, skip_unknown_devices: skipUnknownDevices });
     return this.call({ method: "POST", path: `${userPath(user)}/bundles`, body, expects: "bundles" }, options);
   }
 
@@ -106,7 +107,7 @@ export class Client {
    * Removes a device. It also succeeds if there is none. If you pass a `time`, and the device has
    * registered after it, the device stays.
    */
-  async remove(user: string, device: number, options?: WriteOptions): Promise<void> {
+  async remove(user: string, device: wire.DeviceId, options?: WriteOptions): Promise<void> {
     const path = devicePath(user, device);
     await this.#write((time) => ({ method: "DELETE", path: `${path}?time=${time}`, expects: "no content" }), options);
   }
@@ -133,7 +134,7 @@ export class Client {
    * Like {@link fetchBundles}, for any number of users in batches. Each user gets bundles or an
    * error.
    */
-  fetchBundlesOfMany(users: readonly string[], given?: Omit<FetchOptions, "devices">): Promise<Outcomes<wire.Fetched>> {
+  fetchBundlesOfMany(users: readonly string[], given?: Omit<FetchOptions, "devices" | "skipUnknownDevices">): Promise<Outcomes<wire.Fetched>> {
     const options = { ...given, idempotencyKey: given?.idempotencyKey ?? crypto.randomUUID() };
     const bodyOf = (batch: string[]) => ({ kinds: options.kinds, users: batch.map((user) => ({ user })) });
     return this.#inBatches("/v1/bundles", users, bodyOf, (user) => this.fetchBundles(user, options), options);
@@ -212,7 +213,7 @@ export class Client {
     const isFetch = request.path.endsWith("/bundles");
     if (isFetch) headers["idempotency-key"] = headerValue("idempotencyKey", idempotencyKey);
     if (onBehalfOf !== undefined) headers["oncekey-on-behalf-of"] = encodeUser(onBehalfOf);
-    if (onBehalfOfDevice !== undefined) headers["oncekey-on-behalf-of-device"] = `${onBehalfOfDevice}`;
+    if (onBehalfOfDevice !== undefined) headers["oncekey-on-behalf-of-device"] = segment(`${onBehalfOfDevice}`);
 
     // Test for the property and not for its value. If an access key is `undefined` by mistake, the
     // call must fail instead of identifying the user with the token.
@@ -245,15 +246,19 @@ export class Client {
   }
 }
 
-export function devicePath(user: string, device: number): string {
-  return `${userPath(user)}/devices/${encodeURIComponent(device)}`;
+export function devicePath(user: string, device: wire.DeviceId): string {
+  return `${userPath(user)}/devices/${segment(`${device}`)}`;
 }
 
 function userPath(user: string): string {
+  return `/v1/users/${segment(user)}`;
+}
+
+function segment(name: string): string {
   // A URL would resolve "." and ".." to another path, and a lone surrogate cannot be
   // percent-encoded.
-  if (!/^\.{0,2}$|\p{Surrogate}/u.test(user)) return `/v1/users/${encodeUser(user)}`;
-  const detail = 'the name of a user must be valid Unicode, and not empty, "." or ".."';
+  if (!/^\.{0,2}$|\p{Surrogate}/u.test(name)) return encodeUser(name);
+  const detail = 'the name of a user or a device must be valid Unicode, and not empty, "." or ".."';
   throw new RefusedError({ status: 400, code: "malformed_path", detail });
 }
 

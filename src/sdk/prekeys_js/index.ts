@@ -17,4 +17,4 @@ export { DeviceGoneError, RefusedError, UnavailableError } from "./errors.js";
 export { SignalDevice, type SignalBundle, type SignalKey, type SignalOptions } from "./libsignal.js";
 export { MlsDevice, type MlsBundle, type MlsKey, type MlsOptions } from "./mls.js";
 export type { Storage } from "./storage.js";
-export type { Bundle, Counts, Fetched, Keys, Problem, Published, User } from "./wire.js";
+export type { Bundle, Counts, DeviceId, Fetched, Keys, Problem, Published, User } from "./wire.js";

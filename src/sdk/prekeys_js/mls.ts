@@ -11,9 +11,9 @@ import type * as wire from "./wire.js";
 export type MlsKey = { suite: number; id: number; lastResort: boolean };
 /**
  * `keyPackage` is an encoded MLSMessage. Check that its credential names the user whom you have
- * asked for.
+ * asked for. If a backend has given the device a name, `device` is only a placeholder.
  */
-export type MlsBundle = { device: number; keyPackage: Bytes; lastResort: boolean };
+export type MlsBundle = { device: number; deviceName?: string; keyPackage: Bytes; lastResort: boolean };
 
 export type MlsOptions = DeviceOptions & {
   /**
@@ -63,8 +63,9 @@ export class MlsDevice extends Device<MlsBundle, ReadOptions & { suite?: number 
     return options?.suite ? [`mls-${options.suite}`] : super.kindsToFetch().slice(0, 1);
   }
 
-  protected override parse({ device, one_time_prekeys: [taken] }: wire.Bundle): MlsBundle | undefined {
+  protected override parse({ device, device_name, one_time_prekeys: [taken] }: wire.Bundle): MlsBundle | undefined {
     const keyPackage = taken?.prekey ?? taken?.last_resort;
-    return keyPackage && { device, keyPackage: decode(keyPackage.key), lastResort: !taken?.prekey };
+    const name = device_name === undefined ? {} : { deviceName: device_name };
+    return keyPackage && { device, ...name, keyPackage: decode(keyPackage.key), lastResort: !taken?.prekey };
   }
 }

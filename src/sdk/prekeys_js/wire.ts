@@ -63,8 +63,13 @@ export interface Counts {
   as_of?: number | null;
 }
 
+/** The number of a device, or its name. Only opaque keys and KeyPackages allow a name. */
+export type DeviceId = number | string;
+
 export interface Bundle {
+  /** Only a placeholder if the device has a name. */
   device: number;
+  device_name?: string;
   identity_key: IdentityKey;
   installation: number;
   registration_id?: number;
@@ -77,13 +82,14 @@ export interface Bundle {
  * `as_of` is set if the call has allowed a stale reply, and no node had a quorum. Changes after that
  * time, in Unix milliseconds, are missing.
  */
-export type Fetched = { bundles: Bundle[]; as_of?: number | null };
+export type Fetched = { bundles: Bundle[]; unknown_devices?: DeviceId[]; as_of?: number | null };
 export type User = { devices: Device[]; as_of?: number | null };
 /**
  * `installation` changes when the device is reinstalled, which invalidates your sessions with it.
  */
 export type Device = {
   device: number;
+  device_name?: string;
   identity_key: IdentityKey;
   authentication_key?: string;
   installation: number;

@@ -26,7 +26,7 @@ use oncekey_api::{
     path,
 };
 use oncekey_client::internal::{Call, Credentials, Method};
-use oncekey_types::{CallerId, DeviceId, PreKeyKind, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, CallerId, DeviceId, PreKeyKind, TimestampMs, UserId};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, from_value};
@@ -42,7 +42,10 @@ use crate::{
 pub use app::{App, Protocol};
 use model::{Checker, Refusal, Reply, Request};
 
-const DEVICE: DeviceId = DeviceId(1);
+/// The name of the device of Olm, which needs escapes in a path. The other devices have a number.
+const DEVICE_NAME: &str = "01/é";
+/// A device that no user has.
+const UNKNOWN_DEVICE: DeviceId = DeviceId(2);
 /// Longest pause between two steps, and before a call without an outcome is sent again.
 const PAUSE_MAX_MS: u64 = 300;
 /// The transport would wait so long for an upload that hangs that the retry window could end.
@@ -86,6 +89,10 @@ impl Backends {
             let backend = Backend {
                 setup: &self,
                 user: UserId::new(format!("backend-{protocol:?}"))?,
+                device: match protocol {
+                    Protocol::Olm => DEVICE_NAME.parse()?,
+                    _ => DeviceId(1).into(),
+                },
                 app: App::new(protocol, (self.clock)(), rng.random()),
                 checker: Checker::new(),
                 writes: VecDeque::new(),
@@ -103,6 +110,7 @@ impl Backends {
 struct Backend<'a> {
     setup: &'a Backends,
     user: UserId,
+    device: AnyDeviceId,
     app: App,
     checker: Checker,
     /// The latest publishes and removals, newest first.
@@ -286,7 +294,7 @@ impl Backend<'_> {
     /// Sends `request` until a quorum has answered it.
     async fn send(&self, request: &Request) -> Result<Reply> {
         let mut rng = StdRng::from_rng(&mut *self.network_rng.lock());
-        let mut call = self.call(request)?;
+        let mut call = self.call(request, &mut rng)?;
         call.idempotency_key = Some(format!("{:032x}", rng.random::<u128>()).parse()?);
         call.allows_stale = !request.is_write() && rng.random();
         // An open node limits each name that a caller gives, while a backend's key has no limit.
@@ -315,17 +323,22 @@ impl Backend<'_> {
         }
     }
 
-    fn call(&self, request: &Request) -> Result<Call> {
-        let keys = path::keys(&self.user, DEVICE);
+    fn call(&self, request: &Request, rng: &mut StdRng) -> Result<Call> {
+        let keys = path::keys(&self.user, self.device);
         let (method, path, body) = match request {
             Request::Publish { keys: body, .. } => (Method::Post, keys, serde_json::to_vec(body)?),
             Request::Count => (Method::Get, keys, Vec::new()),
             Request::Fetch => {
-                let fetch = Fetch { kinds: self.app.kinds().to_vec(), ..Fetch::default() };
+                let fetch = Fetch {
+                    devices: rng.random::<bool>().then(|| vec![self.device, UNKNOWN_DEVICE.into()]),
+                    kinds: self.app.kinds().to_vec(),
+                    require_opk: false,
+                    skip_unknown_devices: true,
+                };
                 (Method::Post, path::user_bundles(&self.user), serde_json::to_vec(&fetch)?)
             }
             Request::Remove(time) => {
-                (Method::Delete, path::remove_device(&self.user, DEVICE, *time), Vec::new())
+                (Method::Delete, path::remove_device(&self.user, self.device, *time), Vec::new())
             }
         };
         Ok(Call::new(method, path, body.into(), Credentials::Token))
@@ -343,6 +356,7 @@ impl Backend<'_> {
             Request::Fetch => {
                 let Fetched { bundles, .. } = from_value(body)?;
                 let [bundle] = &bundles[..] else { bail!("a fetch got {} bundles", bundles.len()) };
+                ensure!(bundle.device_name.as_deref() == self.device.name(), "another device");
                 ensure!(self.app.has_made(bundle), "the app has not made all of {bundle:?}");
                 let issued = self.app.kinds().iter().filter_map(|kind| bundle.issued(*kind));
                 Reply::Fetched(issued.map(|prekey| prekey.id.0).collect())

@@ -157,9 +157,9 @@ impl LargeUser {
         let mut kinds: Vec<_> =
             KINDS.into_iter().chain(others).take(limits::PREKEY_KINDS_MAX).collect();
         kinds.sort_unstable();
-        let devices = Some(self.devices.iter().map(LargeDevice::id).collect());
+        let devices = Some(self.devices.iter().map(|device| device.id().into()).collect());
         let request = format!("{:0>1$}", self.rounds, limits::IDEMPOTENCY_KEY_MAX_BYTES);
-        let fetch = Fetch { devices, kinds, require_opk: false };
+        let fetch = Fetch { devices, kinds, ..Fetch::default() };
         let call = fetch_call(&self.user, &request.parse()?, &fetch)?;
         let name = format!("{:c>1$}", self.rounds * FETCHES + number, limits::CALLER_ID_MAX_BYTES);
         let is_committed = |fetched: &Fetched| fetched.as_of.is_none();

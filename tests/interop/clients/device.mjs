@@ -239,6 +239,19 @@ await step("each device that a backend names has its own limit of fetches", asyn
   };
   for (let fetches = 0; fetches < 6; fetches++) assert.equal(await statusFor(1), "issued");
   assert.deepEqual([await statusFor(1), await statusFor(2)], ["withheld", "issued"]);
+  assert.equal(await statusFor("Gerät 1"), "issued");
+});
+
+await step("a backend's devices have names", async () => {
+  const backend = new Client({ nodes: nodes(), backendKey: await ask("backend key") });
+  const pools = [{ kind: "x25519", one_time_prekeys: [{ key: "AQ" }] }];
+  await backend.publish("named", "a/b", { identity_key: { kind: "opaque", key: "AA" }, pools });
+
+  const fetched = await backend.fetchBundles("named", { devices: ["a/b", "gone"], skipUnknownDevices: true });
+  assert.deepEqual([fetched.bundles[0].device_name, fetched.unknown_devices], ["a/b", ["gone"]]);
+  await assert.rejects(backend.remove("named", ".."), { code: "malformed_path" });
+  await backend.remove("named", "a/b");
+  await assert.rejects(backend.count("named", "a/b"), { code: "unknown_device" });
 });
 
 await step("a reinstall takes the place of the old installation only when it is told to", async () => {

@@ -671,6 +671,7 @@ fn is_committed(fetched: &Fetched) -> bool {
 }
 
 fn fetch(user: &UserId, request: &str, devices: Option<Vec<DeviceId>>) -> Result<Call> {
+    let devices = devices.map(|devices| devices.into_iter().map(Into::into).collect());
     fetch_call(user, &request.parse()?, &Fetch { devices, ..Fetch::default() })
 }
 

@@ -131,7 +131,7 @@ pub(super) fn fetch(command: &Fetch) -> Result<(), Refusal> {
         return Err(Refusal::Malformed { what: Malformed::Kinds });
     }
 
-    let Some(devices) = &command.devices else { return Ok(()) };
+    let Some(devices) = command.devices.listed() else { return Ok(()) };
     let is_sorted = devices.is_sorted_by(|a, b| a < b);
     if devices.is_empty() || devices.len() > DEVICES_PER_USER_MAX || !is_sorted {
         return Err(Refusal::Malformed { what: Malformed::Devices });
@@ -142,7 +142,7 @@ pub(super) fn fetch(command: &Fetch) -> Result<(), Refusal> {
 /// Whether `retry` is no larger than one that a fetch can produce. A larger one might not fit in a
 /// record.
 pub(super) fn is_within_limits(Retry { params, issued, .. }: &Retry) -> bool {
-    issued.len().max(params.devices.as_ref().map_or(0, Vec::len)) <= DEVICES_PER_USER_MAX
+    issued.len().max(params.devices.listed().map_or(0, <[_]>::len)) <= DEVICES_PER_USER_MAX
         && params.kinds.len() <= PREKEY_KINDS_MAX
         && issued.iter().all(|issued| issued.one_time_prekeys.len() <= PREKEY_KINDS_MAX)
 }

@@ -7,7 +7,7 @@
 //! unlisted device never prevents a listed one from registering: the listed device can take over
 //! its device id, or evict it from a full account.
 
-use oncekey_types::{DeviceId, InstallationId, TimestampMs, UnixSeconds, UserId};
+use oncekey_types::{AnyDeviceId, InstallationId, TimestampMs, UnixSeconds, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
 pub(super) struct Accepted {
     pub(super) entry: DeviceEntry,
     /// The device that is evicted to make room for the new one.
-    pub(super) evicted: Option<DeviceId>,
+    pub(super) evicted: Option<AnyDeviceId>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -154,7 +154,7 @@ impl<S: StateRead> Machine<'_, S> {
         user: &UserId,
         account: &mut Account,
         entry: DeviceEntry,
-        evicted: Option<DeviceId>,
+        evicted: Option<AnyDeviceId>,
     ) -> Result<(), ApplyFault> {
         // A new account starts with `resets > 0` only if an erased user had the same name. The
         // transparency log may still show the erased user's device list, so the log needs a new
@@ -231,7 +231,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn remove_restored_device(
         &mut self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<(), ApplyFault> {
         let Some((record, _)) = self.find_device(user, device)? else { return Ok(()) };
         let mut account = self.account_or_new(user)?;
@@ -262,7 +262,7 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         user: &UserId,
         account: &mut Account,
-        device: DeviceId,
+        device: AnyDeviceId,
         record: &Device,
     ) -> Result<(), ApplyFault> {
         let position = account.position(device).map_err(|_| missing(Kind::Account))?;
@@ -297,7 +297,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// The expired device that has been inactive for longest.
-    fn longest_expired(&self, account: &Account) -> Option<DeviceId> {
+    fn longest_expired(&self, account: &Account) -> Option<AnyDeviceId> {
         let expired = account.devices.iter().filter(|entry| self.has_expired(entry));
         expired.min_by_key(|entry| entry.last_active).map(|entry| entry.device)
     }
@@ -308,7 +308,7 @@ impl<S: StateRead> Machine<'_, S> {
         user: &UserId,
         account: &Account,
         list: &DeviceList,
-    ) -> Result<Option<DeviceId>, ApplyFault> {
+    ) -> Result<Option<AnyDeviceId>, ApplyFault> {
         let unlisted = self.oldest_first(user, account)?.into_iter().rfind(|(entry, record)| {
             !list.has(entry.device, &record.info.identity_key, &record.authentication_key)
         });

@@ -20,14 +20,14 @@
 
 use std::collections::BTreeSet;
 
-use oncekey_types::{DeviceId, PreKeyKind, limits::POOL_MAX};
+use oncekey_types::{AnyDeviceId, PreKeyKind, limits::POOL_MAX};
 
 use super::{
     CommandError, Machine, check, idempotency::IdempotencyTags, limit::Meter, pool::count_expired,
 };
 use crate::{
-    ApplyFault,
-    command::{Caller, Fetch},
+    ApplyFault, ClusterVersion,
+    command::{Caller, Devices, Fetch},
     digest::IdempotencyTag,
     outcome::{OneTimePreKeyResult, Outcome, Refusal},
     record::{
@@ -51,7 +51,7 @@ struct Cleanup {
     keys: usize,
     /// The pools that still begin with an expired key. They give no key until a later fetch or
     /// publish has cleaned them.
-    postponed: BTreeSet<(DeviceId, PreKeyKind)>,
+    postponed: BTreeSet<(AnyDeviceId, PreKeyKind)>,
 }
 
 impl<S: StateRead> Machine<'_, S> {
@@ -83,11 +83,7 @@ impl<S: StateRead> Machine<'_, S> {
         let record_key = AccountRecordKey(&command.user);
         let mut account = self.records.read(&record_key)?.unwrap_or_default();
 
-        // All requested devices must exist, and at least one of them must still be active.
-        require_devices(command, &account)?;
-        if !account.devices.iter().any(|entry| self.is_wanted(command, entry)) {
-            return Err(Refusal::DevicesExpired.into());
-        }
+        self.require_devices(command, &account)?;
 
         // Drop the expired keys at the front of the pools, so that we hand out usable ones.
         let cleanup = self.delete_expired(command, &mut account)?;
@@ -107,6 +103,32 @@ impl<S: StateRead> Machine<'_, S> {
         }
     }
 
+    /// Refuses the fetch if the user has no device. Unless the fetch skips unknown devices, all
+    /// that it names must be registered, and at least one must still be active.
+    fn require_devices(&self, command: &Fetch, account: &Account) -> Result<(), Refusal> {
+        if account.devices.is_empty() {
+            return Err(Refusal::UnknownUser);
+        }
+        if let Devices::Among(_) = command.devices {
+            return Ok(());
+        }
+
+        let listed = command.devices.listed().unwrap_or_default().iter().copied();
+        let devices = Vec::from_iter(listed.filter(|device| !account.has(*device)));
+        match devices[..] {
+            [] => {}
+            [_, _, ..] if self.meta.version >= ClusterVersion::SECOND => {
+                return Err(Refusal::UnknownDevices { devices });
+            }
+            [device, ..] => return Err(Refusal::UnknownDevice { device }),
+        }
+
+        if !account.devices.iter().any(|entry| self.is_wanted(command, entry)) {
+            return Err(Refusal::DevicesExpired);
+        }
+        Ok(())
+    }
+
     /// Deletes the expired keys at the front of the requested pools, as far as
     /// [`CLEANED_KEYS_MAX`] allows. If there were any, the caller must write `account`, whose
     /// cursors have moved.
@@ -117,7 +139,7 @@ impl<S: StateRead> Machine<'_, S> {
     ) -> Result<Cleanup, ApplyFault> {
         let user = &command.user;
         let mut cleanup = Cleanup::default();
-        let requested = |entry: &&mut DeviceEntry| command.includes(entry.device);
+        let requested = |entry: &&mut DeviceEntry| command.devices.includes(entry.device);
 
         for entry in account.devices.iter_mut().filter(requested) {
             let DeviceEntry { device, installation, .. } = *entry;
@@ -223,7 +245,7 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Whether the response has a bundle for this device: it was requested, and has not expired.
     fn is_wanted(&self, command: &Fetch, entry: &DeviceEntry) -> bool {
-        command.includes(entry.device) && !self.has_expired(entry)
+        command.devices.includes(entry.device) && !self.has_expired(entry)
     }
 
     /// Checks whether the device's pool of this `kind` can give the caller a key. If so, returns
@@ -248,18 +270,6 @@ impl<S: StateRead> Machine<'_, S> {
         let Some(rationing) = pool.rationing else { return Ok(None) };
         let paid = self.ration(rationing, pool.count(), (&command.caller).into());
         paid.map(Some).ok_or(OneTimePreKeyResult::Withheld)
-    }
-}
-
-/// Refuses the fetch if the user has no device, or if a requested device is not registered.
-fn require_devices(command: &Fetch, account: &Account) -> Result<(), Refusal> {
-    if account.devices.is_empty() {
-        return Err(Refusal::UnknownUser);
-    }
-
-    match command.devices.iter().flatten().find(|device| !account.has(**device)) {
-        None => Ok(()),
-        Some(&device) => Err(Refusal::UnknownDevice { device }),
     }
 }
 

@@ -4,7 +4,7 @@
 //! each other is found by a [`DryRunAccount`], which needs only their [`Footprint`]s.
 
 use oncekey_types::{
-    DeviceId, TimestampMs,
+    AnyDeviceId, TimestampMs,
     limits::{DEVICES_PER_USER_MAX, KEY_PACKAGES_PER_FETCH_MAX_BYTES},
 };
 use serde::{Deserialize, Serialize};
@@ -70,7 +70,7 @@ impl<S: StateRead> Machine<'_, S> {
 /// What an imported device takes in its user's account.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Footprint {
-    device: DeviceId,
+    device: AnyDeviceId,
     mode: PublishMode,
     signs: bool,
     list: Option<[u8; 32]>,
@@ -85,7 +85,7 @@ pub struct Footprint {
 /// A device that takes room in its user's account.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RegisteredDevice {
-    device: DeviceId,
+    device: AnyDeviceId,
     key_package_bytes: u64,
 }
 

@@ -35,7 +35,7 @@
 
 use core::{mem, time::Duration};
 
-use oncekey_types::{CallerId, DeviceId, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, CallerId, TimestampMs, UserId};
 
 use super::Machine;
 use crate::{
@@ -103,7 +103,7 @@ pub(super) struct Meter {
 /// A caller who has a limit.
 struct Payer {
     tag: CallerTag,
-    device: Option<DeviceId>,
+    device: Option<AnyDeviceId>,
     /// What the fetch of one device costs, as the time that its tokens need to refill.
     cost_ms: u64,
 }
@@ -131,7 +131,7 @@ impl Payer {
 
 impl Meter {
     /// Charges the caller for keys of the device `target`, and returns whether it may have them.
-    pub(super) fn charge(&mut self, target: DeviceId) -> bool {
+    pub(super) fn charge(&mut self, target: AnyDeviceId) -> bool {
         let Some(payer) = &self.payer else { return true };
 
         let caller = payer.tag.between(payer.device, target);

@@ -81,7 +81,7 @@ mod used_keys;
 use std::{collections::HashMap, ops::Range, time::Duration};
 
 use oncekey_types::{
-    DeviceId, HashRange, LogIndex, TimestampMs, UserId,
+    AnyDeviceId, HashRange, LogIndex, TimestampMs, UserId,
     limits::{
         DEVICES_PER_USER_MAX, IDEMPOTENT_FETCHES_PER_SHARD_MAX, OVERFLOW_CALLERS_MAX, POOL_MAX,
     },
@@ -386,7 +386,7 @@ impl<S: StateRead> Machine<'_, S> {
     fn find_device(
         &mut self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Option<(Device, DeviceEntry)>, ApplyFault> {
         let account = self.records.read(&AccountRecordKey(user))?.unwrap_or_default();
         let Some(entry) = account.entry(device) else { return Ok(None) };
@@ -394,7 +394,7 @@ impl<S: StateRead> Machine<'_, S> {
     }
 
     /// Reads the record of a device that has an entry in its account, so the record must exist.
-    fn device_record(&mut self, user: &UserId, device: DeviceId) -> Result<Device, ApplyFault> {
+    fn device_record(&mut self, user: &UserId, device: AnyDeviceId) -> Result<Device, ApplyFault> {
         let record = self.records.read(&DeviceKey(user, device))?;
         Ok(record.ok_or_else(|| missing(Kind::Device))?)
     }

@@ -33,7 +33,7 @@
 //! refused times that are far ahead of its clock, so a wrong clock affects other writes for at most
 //! [`WRITE_TIME_AHEAD_MAX`](oncekey_types::limits::WRITE_TIME_AHEAD_MAX).
 
-use oncekey_types::{DeviceId, HashedAccessKey, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, HashedAccessKey, TimestampMs, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -189,7 +189,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn add_tombstone(
         &mut self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
         time: TimestampMs,
     ) -> Result<(), ApplyFault> {
         let mut tombstones = self.tombstones(user)?;

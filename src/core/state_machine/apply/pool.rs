@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use oncekey_types::{
-    DeviceId, InstallationId, PreKeyKind, UnixSeconds, UserId, key::OneTimePreKey,
+    AnyDeviceId, InstallationId, PreKeyKind, UnixSeconds, UserId, key::OneTimePreKey,
 };
 
 use super::Machine;
@@ -176,7 +176,7 @@ impl<S: StateRead> Machine<'_, S> {
     pub(super) fn waiting_keys(
         &mut self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
         pool: &Cursor,
     ) -> Result<Vec<PooledKey>, ApplyFault> {
         if pool.count() == 0 {

@@ -23,7 +23,7 @@
 //!   token, because an attacker who has taken over the user's login may have logged out all of the
 //!   user's own devices.
 
-use oncekey_types::{DeviceId, UserId};
+use oncekey_types::{AnyDeviceId, UserId};
 
 use super::{CommandError, Machine};
 use crate::{
@@ -229,7 +229,7 @@ impl<S: StateRead> Machine<'_, S> {
         &mut self,
         user: &UserId,
         account: &Account,
-    ) -> Result<Option<DeviceId>, ApplyFault> {
+    ) -> Result<Option<AnyDeviceId>, ApplyFault> {
         Ok(self.oldest_first(user, account)?.first().map(|(entry, _)| entry.device))
     }
 

@@ -9,7 +9,7 @@
 //! it.
 
 use oncekey_types::{
-    AccessKeyHash, DeviceId, HashedAccessKey, InstallationId, PreKeyKind, Seq, TimestampMs,
+    AccessKeyHash, AnyDeviceId, HashedAccessKey, InstallationId, PreKeyKind, Seq, TimestampMs,
     UnixSeconds, UserId, key::SignedPreKey,
 };
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ pub(crate) enum Authentication {
 /// A registered device with the cursors of its pools.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DeviceEntry {
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     /// The current installation.
     pub(crate) installation: InstallationId,
     /// The device's pools, at most one of each kind.
@@ -167,15 +167,15 @@ impl Account {
     }
 
     /// The position of `device`, or the position at which to insert it.
-    pub(crate) fn position(&self, device: DeviceId) -> Result<usize, usize> {
+    pub(crate) fn position(&self, device: AnyDeviceId) -> Result<usize, usize> {
         self.devices.binary_search_by_key(&device, |entry| entry.device)
     }
 
-    pub(crate) fn entry(&self, device: DeviceId) -> Option<&DeviceEntry> {
+    pub(crate) fn entry(&self, device: AnyDeviceId) -> Option<&DeviceEntry> {
         self.position(device).ok().map(|position| &self.devices[position])
     }
 
-    pub(crate) fn has(&self, device: DeviceId) -> bool {
+    pub(crate) fn has(&self, device: AnyDeviceId) -> bool {
         self.position(device).is_ok()
     }
 

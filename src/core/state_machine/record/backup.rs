@@ -4,7 +4,7 @@
 //! One-time prekeys and idempotency records are left out. The old cluster may have handed out any
 //! of these keys after the backup was taken, so a restored cluster must not serve them.
 
-use oncekey_types::{DeviceId, TimestampMs, UserHash, UserId};
+use oncekey_types::{AnyDeviceId, TimestampMs, UserHash, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -29,7 +29,7 @@ pub(crate) enum BackupRecord {
     Meta(Meta),
     Account(UserId, Account),
     DeviceList(UserId, DeviceList),
-    Device(UserId, DeviceId, Device),
+    Device(UserId, AnyDeviceId, Device),
     FormerDevices(UserId, FormerDevices),
     Erased(UserHash, Erased),
     /// A used key or the mark of an erased account, which is restored as it is.

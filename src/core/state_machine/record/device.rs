@@ -1,7 +1,7 @@
 //! The record of a device. It holds the device's identity key, its signed and last-resort prekeys,
 //! and the times of its writes. One-time prekeys are in `pool`.
 
-use oncekey_types::{ByteString, DeviceId, InstallationId, PreKeyKind, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, ByteString, InstallationId, PreKeyKind, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, CorruptRecord, Key, KeyReader, KeyWriter, Kind, first_fields};
@@ -11,7 +11,7 @@ use crate::{
     digest::{self, InstallationTag},
 };
 
-pub(crate) struct DeviceKey<'a>(pub(crate) &'a UserId, pub(crate) DeviceId);
+pub(crate) struct DeviceKey<'a>(pub(crate) &'a UserId, pub(crate) AnyDeviceId);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Device {
@@ -101,7 +101,7 @@ impl Device {
 
     /// The tag by which the installation is recognized after it has ended. One that signs is known
     /// by its keys alone.
-    pub(crate) fn installation_tag(&self, device: DeviceId) -> InstallationTag {
+    pub(crate) fn installation_tag(&self, device: AnyDeviceId) -> InstallationTag {
         let DeviceInfo { identity_key, registration_id, .. } = &self.info;
         let registration_id = registration_id.filter(|_| !self.signs());
         digest::installation(device, identity_key, &self.authentication_key, registration_id)

@@ -1,7 +1,7 @@
 //! How the keys and values of records are encoded. Each key type determines its value type, so the
 //! compiler ensures that a record is read as the same type as it was written.
 
-use oncekey_types::{DeviceId, PreKeyKind, UserHash, UserId};
+use oncekey_types::{AnyDeviceId, PreKeyKind, UserHash, UserId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::kind::{CorruptRecord, Kind, corrupt};
@@ -71,8 +71,8 @@ impl KeyWriter<'_> {
         self.0.extend_from_slice(&hash.0.to_be_bytes());
     }
 
-    pub(super) fn device(&mut self, device: DeviceId) {
-        self.0.extend_from_slice(&device.0.to_be_bytes());
+    pub(super) fn device(&mut self, device: AnyDeviceId) {
+        device.append_to(self.0);
     }
 
     pub(super) fn kind(&mut self, kind: PreKeyKind) {
@@ -105,10 +105,10 @@ impl<'a> KeyReader<'a> {
         Some(UserHash(u32::from_be_bytes(*hash)))
     }
 
-    pub(super) fn device(&mut self) -> Option<DeviceId> {
-        let (number, rest) = self.0.split_first_chunk()?;
+    pub(super) fn device(&mut self) -> Option<AnyDeviceId> {
+        let (device, rest) = AnyDeviceId::split_off(self.0)?;
         self.0 = rest;
-        Some(DeviceId(u32::from_be_bytes(*number)))
+        Some(device)
     }
 
     pub(super) fn kind(&mut self) -> Option<PreKeyKind> {

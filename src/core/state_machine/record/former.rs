@@ -1,7 +1,7 @@
 //! What is remembered of a user's installations that were removed or replaced. Fetches do not need
 //! this data, so it is stored apart from the account.
 
-use oncekey_types::{ByteString, DeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
+use oncekey_types::{AnyDeviceId, ByteString, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyWriter, Kind, device::Device};
@@ -18,7 +18,7 @@ pub(crate) struct FormerDevices(Vec<FormerDevice>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct FormerDevice {
-    device: DeviceId,
+    device: AnyDeviceId,
     installation: InstallationTag,
     /// A short hash of its identity key.
     identity: KeyTag,
@@ -28,7 +28,7 @@ struct FormerDevice {
 impl FormerDevices {
     /// Whether the user may have had a device with this id. A full list may have dropped the id, so
     /// the answer is then always yes.
-    pub(crate) fn may_have(&self, device: DeviceId) -> bool {
+    pub(crate) fn may_have(&self, device: AnyDeviceId) -> bool {
         self.0.iter().any(|former| former.device == device) || self.0.len() >= REMOVED_DEVICES_MAX
     }
 
@@ -72,7 +72,7 @@ impl FormerDevices {
     /// Remembers an installation that is being removed or replaced.
     pub(crate) fn remember(
         &mut self,
-        device: DeviceId,
+        device: AnyDeviceId,
         record: &Device,
         installation: InstallationTag,
     ) {

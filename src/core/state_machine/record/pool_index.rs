@@ -1,7 +1,7 @@
 //! The index of a pool: what a publish or a count must know about each waiting key. It spares them
 //! from reading the keys themselves, which can take megabytes.
 
-use oncekey_types::{DeviceId, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId};
+use oncekey_types::{AnyDeviceId, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -11,7 +11,7 @@ use crate::digest::PreKeyTag;
 
 pub(crate) struct PoolIndexKey<'a>(
     pub(crate) &'a UserId,
-    pub(crate) DeviceId,
+    pub(crate) AnyDeviceId,
     pub(crate) PreKeyKind,
 );
 

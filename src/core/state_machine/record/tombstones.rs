@@ -5,7 +5,7 @@
 //! So it moves in a split, outlasts an erasure, and can belong to a user who has never registered.
 //! Backups leave it out, because a restored cluster refuses all writes from before its restore.
 
-use oncekey_types::{DeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
+use oncekey_types::{AnyDeviceId, TimestampMs, UserId, limits::REMOVED_DEVICES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{BincodeValue, Key, KeyReader, KeyWriter, Kind};
@@ -19,13 +19,13 @@ pub(crate) struct Tombstones {
     all_devices: TimestampMs,
     /// For each former device id, the time before which writes are refused. The earliest comes
     /// first.
-    devices: Vec<(TimestampMs, DeviceId)>,
+    devices: Vec<(TimestampMs, AnyDeviceId)>,
 }
 
 impl Tombstones {
     /// Returns the earliest time at which a device may register with this id. It is zero if no
     /// tombstone applies.
-    pub(crate) fn earliest(&self, device: DeviceId) -> TimestampMs {
+    pub(crate) fn earliest(&self, device: AnyDeviceId) -> TimestampMs {
         self.all_devices.max(self.of_device(device))
     }
 
@@ -35,13 +35,13 @@ impl Tombstones {
     }
 
     /// Returns the time of the id's own tombstone, or zero.
-    pub(crate) fn of_device(&self, device: DeviceId) -> TimestampMs {
+    pub(crate) fn of_device(&self, device: AnyDeviceId) -> TimestampMs {
         let own = self.devices.iter().find(|(_, other)| *other == device);
         own.map_or(TimestampMs(0), |(time, _)| *time)
     }
 
     /// Refuses the writes for `device` from before `time`.
-    pub(crate) fn add(&mut self, device: DeviceId, time: TimestampMs) {
+    pub(crate) fn add(&mut self, device: AnyDeviceId, time: TimestampMs) {
         let time = time.max(self.earliest(device));
         self.devices.retain(|(_, other)| *other != device);
         let position = self.devices.partition_point(|(other, _)| *other <= time);

@@ -189,7 +189,11 @@ mod tests {
         let metrics = ShardMetrics::new(Arc::new(NodeMetrics::new()));
         let kind = PreKeyKind::MlKem1024;
         let refused = |withheld| {
-            Outcome::Refused(Refusal::OneTimePreKeyRequired { device: DeviceId(1), kind, withheld })
+            Outcome::Refused(Refusal::OneTimePreKeyRequired {
+                device: DeviceId(1).into(),
+                kind,
+                withheld,
+            })
         };
 
         metrics.applied(&[refused(true), refused(false)], &[]);
@@ -209,7 +213,7 @@ mod tests {
 
         for is_abandoned in [true, true, false] {
             metrics.count_prekeys(&Bundle {
-                device: DeviceId(1),
+                device: DeviceId(1).into(),
                 installation: InstallationId(1),
                 info: info.clone(),
                 one_time_prekeys: vec![(kind, OneTimePreKeyResult::Exhausted)],

@@ -91,6 +91,7 @@ pub(crate) fn shards_for<'a>(
             return Ok((groups.shards.get(*id).ok_or(*id)?, None));
         }
         Query::User { user }
+        | Query::CountedUser { user, .. }
         | Query::AccessKey { user }
         | Query::Peek { user, .. }
         | Query::Summary { user, .. } => user,

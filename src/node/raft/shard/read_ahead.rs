@@ -112,7 +112,7 @@ impl ReadAhead {
 mod tests {
     use oncekey_state_machine::{
         IdempotencyIndex,
-        command::{Caller, Fetch, Policy, PublishKeys},
+        command::{Caller, Devices, Fetch, Policy, PublishKeys},
         outcome::Outcome,
     };
     use oncekey_storage::state::{MemoryState, StateEngine};
@@ -139,7 +139,7 @@ mod tests {
         Command::Fetch(Fetch {
             idempotency_key: IdempotencyKey::new(user.as_str()).unwrap(),
             user,
-            devices: None,
+            devices: Devices::All,
             kinds: vec![PreKeyKind::X25519],
             caller: Caller::Identified(CallerId::new("alice").unwrap()),
             is_one_of_many: false,

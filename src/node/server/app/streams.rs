@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use oncekey_api::{Code, Problem, problem::Extensions};
 use oncekey_raft::metrics::Counter;
-use oncekey_types::{DeviceId, UserId};
+use oncekey_types::{AnyDeviceId, UserId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -30,7 +30,7 @@ pub(crate) struct Streams {
     /// The streams that were refused for lack of room.
     pub(crate) refused: Counter,
     permits: Arc<FairLimit>,
-    open: Mutex<BTreeMap<(UserId, DeviceId), Open>>,
+    open: Mutex<BTreeMap<(UserId, AnyDeviceId), Open>>,
 }
 
 struct Open {
@@ -48,7 +48,7 @@ struct Opener {
 /// Allows one stream to stay open, until it is dropped.
 pub(crate) struct StreamPermit {
     /// The device that the stream belongs to.
-    device: (UserId, DeviceId),
+    device: (UserId, AnyDeviceId),
     /// Notified when the device opens another stream.
     pub(crate) replaced: Arc<Notify>,
     streams: Arc<Streams>,
@@ -77,7 +77,7 @@ impl Streams {
         self: &Arc<Self>,
         client: &ClientAddress,
         screened: Option<Screened>,
-        device: (UserId, DeviceId),
+        device: (UserId, AnyDeviceId),
     ) -> Result<OpenedStream, Problem> {
         let signature = screened.map(|screened| screened.signature);
         let opener = Opener { address: client.prefix, signature };

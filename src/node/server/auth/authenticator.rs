@@ -98,7 +98,7 @@ impl Authenticator {
     /// for them.
     pub(crate) fn requires_signatures(&self) -> bool {
         let Self::Required { backends, verifier: Some(verifier) } = self else { return false };
-        backends.is_empty() && verifier.settings.devices == DeviceAuth::Signature
+        !backends.can_write() && verifier.settings.devices == DeviceAuth::Signature
     }
 
     /// Returns the rate limits that authentication applies, for the metrics.
@@ -226,7 +226,7 @@ pub(crate) fn grant(head: &mut Parts, action: Action) -> Result<(), Problem> {
             head.extensions.insert(caller);
         }
         Action::Report => {
-            let reporter = ReportPermission(caller()?.into());
+            let reporter = ReportPermission::Client(caller()?.into());
             head.extensions.insert(reporter);
         }
         Action::PutDeviceList(user) => {

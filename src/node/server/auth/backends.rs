@@ -1,5 +1,5 @@
 //! Authenticates backends. A backend is a server of the application, which has an API key and may
-//! act for any user.
+//! act for any user, within the rights of that key.
 //!
 //! A node knows only the SHA-256 hashes of the keys. A key is random, so it needs no slow password
 //! hash. The comparison need not take constant time either, because its timing could reveal only
@@ -8,31 +8,41 @@
 //! A backend cannot write for a user whose devices sign their requests. The state machine enforces
 //! that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use axum::http::request::Parts;
-use oncekey_api::{Code, Problem, header::BACKEND_KEY_PREFIX};
-use oncekey_raft::metrics::Counter;
+use axum::http::{Method, request::Parts};
+use oncekey_api::{
+    Code, Problem,
+    backend_key::{ListedKey, Right},
+    header::BACKEND_KEY_PREFIX,
+};
+use oncekey_raft::{environment::throttle::Throttle, metrics::Counter};
 use oncekey_state_machine::command::{Caller, Credentials, Token};
 use parking_lot::RwLock;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    permission::{Action, Actor, Authenticated, ErasePermission, KeysPermission, RemovePermission},
+    permission::{
+        Action, Actor, Authenticated, DiagnosePermission, ErasePermission, KeysPermission,
+        RemovePermission, ReportPermission,
+    },
     tokens::bearer_token,
 };
 use crate::http::extract::on_behalf_of;
 
-type KeyHash = [u8; 32];
+/// A key's requests beyond its rights are logged at most once in this interval.
+const LOG_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 
 pub(crate) struct Backends {
-    /// The hash of each key, and the number of requests that it has authenticated.
-    keys: RwLock<BTreeMap<KeyHash, Counter>>,
+    /// The keys by their hashes.
+    keys: RwLock<BTreeMap<[u8; 32], Backend>>,
 }
 
-/// Names a key in metrics and logs, by the first eight hexadecimal digits of its hash.
-fn name(hash: &KeyHash) -> String {
-    hex::encode(&hash[..4])
+struct Backend {
+    key: ListedKey,
+    /// The requests that the key has authenticated. The count outlasts a change of its rights.
+    requests: Arc<Counter>,
+    refusal_log: Throttle,
 }
 
 /// Whether the request claims to come from a backend.
@@ -41,8 +51,8 @@ pub(super) fn has_backend_key(head: &Parts) -> bool {
 }
 
 impl Backends {
-    pub(super) fn new(hashes: &[KeyHash]) -> Self {
-        let keys = hashes.iter().map(|hash| (*hash, Counter::default()));
+    pub(super) fn new(keys: &[ListedKey]) -> Self {
+        let keys = keys.iter().map(|key| (key.hash, Backend::new(key, Arc::default())));
         Self { keys: RwLock::new(keys.collect()) }
     }
 
@@ -50,27 +60,41 @@ impl Backends {
         self.keys.read().is_empty()
     }
 
-    /// Accepts only the keys with these `hashes` from now on, also on open connections.
-    pub(crate) fn replace(&self, hashes: &[KeyHash]) {
-        let hashes = BTreeSet::from_iter(hashes);
+    /// Whether any key may publish.
+    pub(super) fn can_write(&self) -> bool {
+        self.keys.read().values().any(|backend| backend.key.rights.contains(&Right::Write))
+    }
+
+    /// Accepts only the `listed` keys and their rights from now on, also on open connections.
+    pub(crate) fn replace(&self, listed: &[ListedKey]) {
         let mut keys = self.keys.write();
+        let mut old = std::mem::take(&mut *keys);
 
-        for removed in keys.keys().filter(|hash| !hashes.contains(hash)) {
-            tracing::info!(key = name(removed), "a backend key was removed");
+        for key in listed {
+            let rights = key.rights_text();
+            let backend = match old.remove(&key.hash) {
+                Some(same) if same.key == *key => same,
+                Some(changed) => {
+                    tracing::info!(key = key.name(), rights, "a backend key has other rights");
+                    Backend::new(key, changed.requests)
+                }
+                None => {
+                    tracing::info!(key = key.name(), rights, "a backend key was added");
+                    Backend::new(key, Arc::default())
+                }
+            };
+            keys.insert(key.hash, backend);
         }
-        keys.retain(|hash, _| hashes.contains(hash));
 
-        for hash in hashes {
-            keys.entry(*hash).or_insert_with(|| {
-                tracing::info!(key = name(hash), "a backend key was added");
-                Counter::default()
-            });
+        for removed in old.values() {
+            tracing::info!(key = removed.key.name(), "a backend key was removed");
         }
     }
 
     /// The name of each key, and the number of requests that it has authenticated.
     pub(crate) fn requests(&self) -> Vec<(String, u64)> {
-        self.keys.read().iter().map(|(hash, requests)| (name(hash), requests.total())).collect()
+        let keys = self.keys.read();
+        keys.values().map(|backend| (backend.key.name(), backend.requests.total())).collect()
     }
 
     /// Checks the request's backend key, and adds the permission for `action` to its extensions.
@@ -79,55 +103,101 @@ impl Backends {
         head: &mut Parts,
         action: Action,
     ) -> Result<Authenticated, Problem> {
-        let hash = self.check_key(bearer_token(head)?)?;
+        let hash = hash_of(bearer_token(head)?)?;
+        let keys = self.keys.read();
+        let backend = keys.get(&hash).ok_or_else(|| {
+            let detail = "this node does not know the backend key; add its SHA-256 hash to \
+                          auth.backend_keys";
+            Problem::new(Code::TokenInvalid, detail)
+        })?;
 
+        backend.requests.increment();
+        backend.authorize(head, action)?;
+        Ok(Authenticated { is_backend: true, ..Authenticated::default() })
+    }
+}
+
+impl Backend {
+    fn new(key: &ListedKey, requests: Arc<Counter>) -> Self {
+        Self { key: key.clone(), requests, refusal_log: Throttle::every(LOG_REFUSAL_EVERY) }
+    }
+
+    fn authorize(&self, head: &mut Parts, action: Action) -> Result<(), Problem> {
         let token = Token::Backend;
         match action {
             // A fetch on behalf of a user counts as that user's own. So it has the user's limit on
             // one-time prekeys, and can be retried with the user's token, or the other way round.
             Action::Read => {
+                self.require(Right::Fetch)?;
                 let caller = Caller::Backend(on_behalf_of(head)?);
                 head.extensions.insert(caller);
             }
             Action::Keys(user, device) => {
+                // Bundles have counts too, so a key that may fetch may count.
+                let is_count = head.method != Method::POST;
+                if !(is_count && self.key.rights.contains(&Right::Fetch)) {
+                    self.require(Right::Write)?;
+                }
                 head.extensions.insert(KeysPermission::unsigned(user, device));
             }
             Action::Remove(user, device) => {
+                self.require(Right::Write)?;
                 let by = Credentials { signer: None, token };
                 head.extensions.insert(RemovePermission { user, device, by });
             }
+            Action::Report => {
+                self.require(Right::Write)?;
+                head.extensions.insert(ReportPermission::Backend);
+            }
             Action::Erase(user) => {
-                head.extensions.insert(Actor(format!("the backend key {}", name(&hash))));
+                self.require(Right::Erase)?;
+                head.extensions.insert(self.actor());
                 head.extensions.insert(ErasePermission { user, token });
             }
-            _ => {
-                let detail = "a backend key allows only POST and GET …/keys, fetching bundles, \
-                              removing devices, and reading and erasing users";
+            Action::Diagnose(user) => {
+                self.require(Right::Diagnose)?;
+                head.extensions.insert(self.actor());
+                head.extensions.insert(DiagnosePermission(user));
+            }
+            Action::PutDeviceList(_) | Action::UseDevice(..) => {
+                let detail = "only a user or a device may send this request, and no backend key";
                 return Err(Problem::new(Code::ScopeMissing, detail));
             }
         }
-
-        Ok(Authenticated { is_backend: true, ..Authenticated::default() })
+        Ok(())
     }
 
-    /// Counts a request with `key` and returns the hash, if the key is known.
-    fn check_key(&self, key: &str) -> Result<KeyHash, Problem> {
-        if !key.starts_with(BACKEND_KEY_PREFIX) {
-            let detail = format!(
-                "auth.issuer is not set, so this node accepts no tokens; send a backend key, which \
-                 begins with {BACKEND_KEY_PREFIX}"
-            );
-            return Err(Problem::new(Code::TokenInvalid, detail));
+    /// Fails unless the key has this `right`. The operator learns of that, because a service that
+    /// tries what it may not do is misconfigured or compromised.
+    fn require(&self, right: Right) -> Result<(), Problem> {
+        if self.key.rights.contains(&right) {
+            return Ok(());
         }
 
-        let hash: KeyHash = Sha256::digest(key).into();
-        let keys = self.keys.read();
-        let Some(requests) = keys.get(&hash) else {
-            let detail = "this node does not know the backend key; add its SHA-256 hash to \
-                          auth.backend_keys";
-            return Err(Problem::new(Code::TokenInvalid, detail));
-        };
-        requests.increment();
-        Ok(hash)
+        let right = right.as_str();
+        if self.refusal_log.is_due() {
+            tracing::warn!(by = self.actor().0, lacks = right, "audit");
+        }
+        let detail = format!(
+            "the backend key {} lacks the right `{right}`; use another key, or add the right to its \
+             entry in auth.backend_keys",
+            self.key.name()
+        );
+        Err(Problem::new(Code::ScopeMissing, detail))
     }
+
+    fn actor(&self) -> Actor {
+        Actor(format!("the backend key {}", self.key.name()))
+    }
+}
+
+fn hash_of(key: &str) -> Result<[u8; 32], Problem> {
+    if !key.starts_with(BACKEND_KEY_PREFIX) {
+        let detail = format!(
+            "auth.issuer is not set, so this node accepts no tokens; send a backend key, which \
+             begins with {BACKEND_KEY_PREFIX}"
+        );
+        return Err(Problem::new(Code::TokenInvalid, detail));
+    }
+    Ok(Sha256::digest(key).into())
 }

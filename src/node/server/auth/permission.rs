@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{extract::FromRequestParts as _, http::request::Parts};
 use oncekey_api::{Code, Problem, path};
 use oncekey_state_machine::command::{Caller, Credentials, Signer, Token};
-use oncekey_types::{CallerId, DeviceId, UnixSeconds, UserId};
+use oncekey_types::{AnyDeviceId, CallerId, UnixSeconds, UserId};
 
 use super::registration::StoredRegistration;
 use super::signature::{SignedRequest, check_body};
@@ -24,8 +24,8 @@ use crate::{
     limits::rate_limit::Budget,
 };
 
-/// Who may use an operation. A *backend* is a server of the application, with an API key. *Support*
-/// is a caller whose token has the scope `oncekey:support`.
+/// Who may use an operation. A *backend* is a server of the application, with an API key that has
+/// the right for it. *Support* is a caller whose token has the scope `oncekey:support`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Anyone who reaches the admin listener, because health probes and metrics collectors have no
@@ -52,11 +52,11 @@ pub(crate) enum Access {
     /// The device in the path, another device of the user, a backend, an operator, or a token with
     /// the erase scope.
     Remove,
-    /// Support or an operator.
+    /// Support, a backend or an operator.
     Support,
     /// A backend, a token with the scope for erasing, or an operator.
     Erase,
-    /// Any device.
+    /// Any device, or a backend.
     Report,
 }
 
@@ -67,16 +67,26 @@ pub(crate) enum Action {
     Read,
     PutDeviceList(UserId),
     /// Publish or count the keys of a device.
-    Keys(UserId, DeviceId),
+    Keys(UserId, AnyDeviceId),
     /// Act as a device, whether or not it signs.
-    UseDevice(UserId, DeviceId),
-    Remove(UserId, DeviceId),
+    UseDevice(UserId, AnyDeviceId),
+    Remove(UserId, AnyDeviceId),
     Diagnose(UserId),
     Erase(UserId),
     Report,
 }
 
 impl Action {
+    /// The device that the path or the query names.
+    pub(crate) fn device(&self) -> Option<AnyDeviceId> {
+        match self {
+            Self::Keys(_, device) | Self::UseDevice(_, device) | Self::Remove(_, device) => {
+                Some(*device)
+            }
+            _ => None,
+        }
+    }
+
     /// Reads from the path or the query what a request is about. Returns `None` if the operation
     /// needs no client credentials.
     pub(crate) async fn of(access: Access, head: &mut Parts) -> Result<Option<Self>, Rejection> {
@@ -179,7 +189,7 @@ impl Actor {
 
 /// The device that the token of a fetch names.
 #[derive(Clone)]
-pub(crate) struct TokenDevice(pub(crate) DeviceId);
+pub(crate) struct TokenDevice(pub(crate) AnyDeviceId);
 
 /// Allows a request to fetch bundles and read users as `user`.
 pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
@@ -192,7 +202,7 @@ pub(super) fn caller_of(user: &UserId) -> Result<Caller, Problem> {
 #[derive(Clone)]
 pub(crate) struct KeysPermission {
     pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     /// Whether the device has signed the request, or the node requires no authentication.
     pub(crate) is_by_device: bool,
     /// What the headers of a signed publish prove.
@@ -201,7 +211,7 @@ pub(crate) struct KeysPermission {
 
 impl KeysPermission {
     /// The permission of a caller who has a token or a backend key, and no signature.
-    pub(super) fn unsigned(user: UserId, device: DeviceId) -> Self {
+    pub(super) fn unsigned(user: UserId, device: AnyDeviceId) -> Self {
         Self { user, device, is_by_device: false, signed: None }
     }
 }
@@ -227,7 +237,7 @@ pub(crate) struct AccountPermission {
 #[derive(Clone)]
 pub(crate) struct DevicePermission {
     pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     /// The registration against which the request was authenticated, or `None` on a node without
     /// authentication. It may come from a stale replica, so a handler that only reads must have it
     /// [confirmed](super::Authenticator::confirm_device).
@@ -252,7 +262,7 @@ impl DevicePermission {
 #[derive(Clone)]
 pub(crate) struct RemovePermission {
     pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     pub(crate) by: Credentials,
 }
 
@@ -268,6 +278,11 @@ pub(crate) struct ErasePermission {
     pub(crate) token: Token,
 }
 
-/// Allows a request to report failed handshakes. It names the reporter, for the rate limit.
+/// Allows a request to report failed handshakes.
 #[derive(Clone)]
-pub(crate) struct ReportPermission(pub(crate) String);
+pub(crate) enum ReportPermission {
+    /// A user or a device, by the name of its rate limit.
+    Client(String),
+    /// A backend passes on the reports of all its apps, so it has no limit.
+    Backend,
+}

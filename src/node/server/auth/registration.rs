@@ -13,7 +13,7 @@ use oncekey_state_machine::{
     outcome::DeviceView,
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, InstallationId, UserId, key};
+use oncekey_types::{AnyDeviceId, InstallationId, UserId, key};
 use oncekey_x3dh::keys::{AuthenticationPublic, KeyError};
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ impl StoredRegistration {
     pub(crate) async fn read(
         node: &Node,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
         deadline: Instant,
     ) -> Result<Option<Self>, Problem> {
         let read = node.query(&Self::query(user, device), deadline).await;
@@ -50,7 +50,11 @@ impl StoredRegistration {
 
     /// Reads the nearest replica. Returns `None` if none answers in time, or if the device
     /// is not in it.
-    pub(crate) async fn read_nearest(node: &Node, user: &UserId, device: DeviceId) -> Option<Self> {
+    pub(crate) async fn read_nearest(
+        node: &Node,
+        user: &UserId,
+        device: AnyDeviceId,
+    ) -> Option<Self> {
         let deadline = nearby_deadline(node);
         // A fault can be ignored here: it stops the node, and the linearizable read that follows
         // reports it.
@@ -58,7 +62,7 @@ impl StoredRegistration {
         Self::in_answer(&read.answer).ok()?
     }
 
-    pub(super) fn query(user: &UserId, device: DeviceId) -> Query {
+    pub(super) fn query(user: &UserId, device: AnyDeviceId) -> Query {
         Query::Peek { user: user.clone(), devices: Some(vec![device]) }
     }
 
@@ -87,7 +91,7 @@ impl StoredRegistration {
 
     /// Returns the device and its authentication key, for the credentials of a command. The caller
     /// must have verified the signature.
-    pub(super) fn signer(&self, device: DeviceId) -> Option<Signer> {
+    pub(super) fn signer(&self, device: AnyDeviceId) -> Option<Signer> {
         self.authentication.map(|key| Signer { device, key: (*key.as_bytes()).into() })
     }
 }

@@ -19,7 +19,7 @@ use oncekey_state_machine::{
     command::{Credentials, Signer, Token},
     outcome::Refusal,
 };
-use oncekey_types::{ByteString, DeviceId, NodeId, UserId, limits::CALLERS_REMEMBERED_MAX};
+use oncekey_types::{AnyDeviceId, ByteString, NodeId, UserId, limits::CALLERS_REMEMBERED_MAX};
 use tokio::time::Instant;
 
 use super::{
@@ -48,6 +48,7 @@ use crate::{
         addresses::ClientAddress,
         rate_limit::{Budgets, RateLimit, RequestBudgets},
     },
+    version::check_named,
 };
 
 /// Marks a request whose device is authenticated by a linearizable read only.
@@ -236,7 +237,7 @@ impl Verifier {
         &self,
         head: &mut Parts,
         user: UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Authenticated, Problem> {
         let mut permission = KeysPermission::unsigned(user.clone(), device);
         permission.is_by_device = head.headers.contains_key(header::SIGNATURE_INPUT);
@@ -260,7 +261,7 @@ impl Verifier {
     pub(super) async fn publisher(
         &self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
         proof: PublishProof,
         new_key: Option<&ByteString>,
     ) -> Result<Credentials, Problem> {
@@ -291,7 +292,7 @@ impl Verifier {
         &self,
         head: &mut Parts,
         user: UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Authenticated, Problem> {
         let Bearer { identity, budget } = self.device_bearer(head, &user, device).await?;
 
@@ -322,7 +323,7 @@ impl Verifier {
         &self,
         head: &mut Parts,
         user: UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Authenticated, Problem> {
         let signed = self.parse_signature_of(head, &user, device)?;
 
@@ -343,7 +344,7 @@ impl Verifier {
         &self,
         head: &Parts,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<(PublishProof, Authenticated), Problem> {
         let signed = self.parse_signature_of(head, user, device)?;
 
@@ -379,7 +380,7 @@ impl Verifier {
         &self,
         head: &mut Parts,
         user: UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Authenticated, Problem> {
         let is_token_only = !head.headers.contains_key(header::SIGNATURE_INPUT)
             && head.headers.contains_key(AUTHORIZATION);
@@ -394,6 +395,7 @@ impl Verifier {
             } else if self.settings.devices == DeviceAuth::UserToken {
                 (Token::User, self.bearer_of(head, &user).await?)
             } else {
+                check_named(&self.node, [sender])?;
                 (Token::Device(sender), self.device_bearer(head, &user, sender).await?)
             };
 
@@ -428,14 +430,14 @@ impl Verifier {
         if self.relies_on_token(head) {
             let Bearer { identity, budget } = self.bearer(head).await?;
             let user = identity.user.as_ref().ok_or_else(|| no_user(&self.settings))?;
-            head.extensions.insert(ReportPermission(path::user(user)));
+            head.extensions.insert(ReportPermission::Client(path::user(user)));
             return Ok(Authenticated::charged_to(budget));
         }
 
         let signed = self.parse_signature(head)?;
         let (user, device) = path::device_of_key_id(&signed.key_id).ok_or_else(wrong_key)?;
         self.verify_signer(head, &signed, &user, device).await?;
-        head.extensions.insert(ReportPermission(path::key_id(&user, device)));
+        head.extensions.insert(ReportPermission::Client(path::key_id(&user, device)));
         Ok(self.by_device(&user, device, signed))
     }
 
@@ -468,6 +470,7 @@ impl Verifier {
             return Err(no_scope(&self.settings.support_scope, &self.settings));
         }
 
+        head.extensions.insert(Actor::of_token(&bearer.identity, &user));
         head.extensions.insert(DiagnosePermission(user));
         Ok(Authenticated::charged_to(bearer.budget))
     }
@@ -477,7 +480,7 @@ impl Verifier {
         &self,
         head: &Parts,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Bearer, Problem> {
         let bearer = self.bearer_of(head, user).await?;
 
@@ -561,7 +564,7 @@ impl Verifier {
         &self,
         head: &Parts,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<SignedRequest, Problem> {
         let signed = self.parse_signature(head)?;
         if path::device_of_key_id(&signed.key_id) != Some((user.clone(), device)) {
@@ -607,7 +610,7 @@ impl Verifier {
         head: &Parts,
         signed: &SignedRequest,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<StoredRegistration, Problem> {
         if head.extensions.get::<Linearizable>().is_none()
             && let Some(stored) = self.screening.signer(signed).await
@@ -623,7 +626,7 @@ impl Verifier {
         &self,
         signed: &SignedRequest,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Option<StoredRegistration>, Problem> {
         match self.screening.signer(signed).await {
             None => self.read_registration(user, device).await,
@@ -638,7 +641,7 @@ impl Verifier {
         head: &Parts,
         signed: &SignedRequest,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<StoredRegistration, Problem> {
         let has_token = self.bearer(head).await.is_ok();
         match self.read_registration(user, device).await? {
@@ -658,7 +661,7 @@ impl Verifier {
     async fn read_registration(
         &self,
         user: &UserId,
-        device: DeviceId,
+        device: AnyDeviceId,
     ) -> Result<Option<StoredRegistration>, Problem> {
         let deadline = Instant::now() + self.http.write_timeout + self.node.latency_allowance();
         StoredRegistration::read(&self.node, user, device, deadline).await
@@ -666,7 +669,12 @@ impl Verifier {
 
     /// Returns the result for a request that `device` has signed: the device's budget pays, and the
     /// body must match the signed digest.
-    fn by_device(&self, user: &UserId, device: DeviceId, signed: SignedRequest) -> Authenticated {
+    fn by_device(
+        &self,
+        user: &UserId,
+        device: AnyDeviceId,
+        signed: SignedRequest,
+    ) -> Authenticated {
         let budget = self.budgets.of(&BudgetOwner::Device(user.clone(), device));
         Authenticated { digest: Some(signed.digest), ..Authenticated::charged_to(budget) }
     }

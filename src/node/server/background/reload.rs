@@ -63,7 +63,7 @@ fn reload_settings(app: &App, file: &ConfigFile) -> Result<(), String> {
     let mut is_absent = false;
     match (keys, app.authenticator.backends()) {
         (Some(keys), Some(backends)) => {
-            backends.replace(&keys.hashes);
+            backends.replace(&keys.listed);
             app.node.report_setting(shared::BACKEND_KEYS, keys.reported);
         }
         (None, Some(backends)) => is_absent = !backends.is_empty(),

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use axum::http::Uri;
+use oncekey_api::backend_key::{ListedKey, ListedKeyError};
 
 use super::{
     error::{Error, gather},
@@ -149,17 +150,27 @@ pub(super) fn auth(settings: &Settings) -> Result<Auth, Error> {
     Ok(Auth::BackendsOnly)
 }
 
-/// Reads one hash or a list of them. The error never shows the value, which may be a key that was
+/// Reads one key or a list of them. The error never shows the value, which may be a key that was
 /// pasted by mistake.
-pub(super) fn backend_keys(setting: &Setting<Vec<String>>) -> Result<Vec<[u8; 32]>, Error> {
-    let malformed = || {
-        setting.error(
-            "must list the SHA-256 hash of each key in 64 hexadecimal digits, and not the key \
-             itself; `oncekey token backend` prints both",
-        )
-    };
-    let hashes = setting.list().or_else(|_| setting.one_or_more()).map_err(|_| malformed())?;
-    hashes.iter().map(|hash| hex::FromHex::from_hex(hash).map_err(|_| malformed())).collect()
+pub(super) fn backend_keys(setting: &Setting<Vec<String>>) -> Result<Vec<ListedKey>, Error> {
+    let malformed = |error: ListedKeyError| setting.error(error.to_string());
+    let entries = setting.list().or_else(|_| setting.one_or_more());
+    let entries = entries.map_err(|_| malformed(ListedKeyError::Hash))?;
+
+    let mut keys: Vec<ListedKey> = Vec::new();
+    for entry in entries {
+        let key: ListedKey = entry.parse().map_err(malformed)?;
+        match keys.iter().find(|earlier| earlier.hash == key.hash) {
+            None => keys.push(key),
+            Some(earlier) if *earlier == key => {}
+            Some(_) => {
+                let name = key.name();
+                let reason = format!("lists the key {name} twice, with other rights; keep one");
+                return Err(setting.error(reason));
+            }
+        }
+    }
+    Ok(keys)
 }
 
 fn tokens(auth: &AuthSettings) -> Result<Tokens, Error> {

@@ -6,6 +6,8 @@ use oncekey_http::file;
 use oncekey_raft::NodeConfig;
 use oncekey_types::{Epoch, NodeId};
 
+use oncekey_api::backend_key::ListedKey;
+
 use super::{
     Auth, Config, ConfigFile, Overrides, Tlog, advertised, auth,
     common::{address, cluster_name, node_id},
@@ -55,7 +57,7 @@ impl ConfigFile {
 
 /// The backend keys that a configuration lists.
 pub(crate) struct BackendKeys {
-    pub(crate) hashes: Vec<[u8; 32]>,
+    pub(crate) listed: Vec<ListedKey>,
     /// The value that nodes compare.
     pub(crate) reported: String,
 }
@@ -180,9 +182,9 @@ impl Draft {
 
     /// Returns the backend keys, unless the setting is absent.
     pub(crate) fn backend_keys(&self) -> Result<Option<BackendKeys>, Error> {
-        let hashes = auth::backend_keys(&self.settings.auth.backend_keys)?;
+        let listed = auth::backend_keys(&self.settings.auth.backend_keys)?;
         let reported = shared::configured(&self.sources).remove(shared::BACKEND_KEYS);
-        Ok(reported.map(|reported| BackendKeys { hashes, reported }))
+        Ok(reported.map(|reported| BackendKeys { listed, reported }))
     }
 
     pub(crate) fn parts(&self) -> ValidParts {

@@ -24,6 +24,7 @@ mod tls;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
+use oncekey_api::backend_key::ListedKey;
 use oncekey_raft::{EngineKind, Environment, Location, Member, NodeConfig, Protocols, Timing};
 use oncekey_state_machine::{
     ClusterVersion,
@@ -57,8 +58,7 @@ pub struct Config {
     pub admin: SocketAddr,
     pub tls: Tls,
     pub auth: Auth,
-    /// The SHA-256 hashes of the backend keys.
-    pub backend_keys: Vec<[u8; 32]>,
+    pub backend_keys: Vec<ListedKey>,
     /// The file from which the backend keys are reloaded, if the configuration has one.
     pub file: Option<ConfigFile>,
     pub http: Http,

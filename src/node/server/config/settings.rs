@@ -170,9 +170,10 @@ settings! {
         /// devices sign their requests. "open": no authentication, which is allowed on loopback
         /// addresses only.
         mode: String = "tokens",
-        /// SHA-256 hashes of the keys with which your backend publishes, counts, fetches and
-        /// removes keys for any user. `oncekey token backend` creates a key and its hash. List two
-        /// while you rotate the key. A change in the file takes effect without a restart.
+        /// The keys with which your backend acts for any user, each as its SHA-256 hash and its
+        /// rights: "HASH:fetch+write". The other rights are erase and diagnose. A hash alone may
+        /// fetch, write and erase. `oncekey token backend` creates a key and its entry. A change in
+        /// the file takes effect without a restart.
         backend_keys: Vec<String>,
         /// Issuer of the users' tokens, exactly as in their iss claim. Without one, only backends
         /// are served. The node finds the issuer's public keys through

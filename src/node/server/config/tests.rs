@@ -219,8 +219,12 @@ fn a_backend_key_needs_no_issuer_and_is_not_shown_if_it_is_given_for_its_hash() 
     let hash = "aB".repeat(32);
     for keys in [&hash, &format!("[{hash:?}]")] {
         let config = with_keys(keys).unwrap();
-        assert_eq!((config.auth, config.backend_keys), (Auth::BackendsOnly, vec![[0xab; 32]]));
+        assert_eq!(config.auth, Auth::BackendsOnly);
+        assert_eq!(config.backend_keys, [hash.parse().unwrap()]);
     }
+
+    let error = with_keys(&format!("['{hash}:fetch', '{hash}']")).unwrap_err();
+    assert!(error.contains("lists the key abababab twice"), "{error}");
     assert!(with_keys("[]").unwrap_err().starts_with("authentication is not configured"));
 
     for keys in ["secret", "[secret]", "['secret']", "", "abab"] {

@@ -21,27 +21,28 @@ use axum::{
 use futures_util::future::join_all;
 use oncekey_api::{
     Code, Problem,
-    bundle::{Fetch, FetchMany, Fetched, Route, UserOutcome, UserResult},
+    bundle::{Fetch, FetchMany, Fetched, Route, UserFetch, UserOutcome, UserResult},
     convert,
 };
 use oncekey_raft::Committed;
 use oncekey_state_machine::{
     codec,
-    command::{self, Caller},
+    command::{self, Caller, Devices},
     outcome::{DeviceView, Outcome},
     query::{Query, QueryResult},
 };
-use oncekey_types::{DeviceId, PreKeyKind, limits};
+use oncekey_types::{AnyDeviceId, PreKeyKind, limits};
 
 use super::{many, sender::Sender};
 use crate::{
     app::{App, Read, json_body::JsonBody},
     http::{
-        extract::Params,
+        extract::{NOT_NFC, Params, is_normalized},
         query::Consistency,
-        reply::{Rejection, internal, json_response, over_limit, unanswered, with_route},
+        reply::{Rejection, at, internal, json_response, over_limit, unanswered, with_route},
     },
     limits::rate_limit::RequestBudgets,
+    version::{check_named, check_second},
 };
 
 /// `POST /v1/users/{user}/bundles` fetches the bundles of one user.
@@ -53,11 +54,10 @@ pub(crate) async fn fetch(
     JsonBody(body): JsonBody<Fetch>,
 ) -> Result<Response, Rejection> {
     let user = params.get("user")?;
-    check_devices(body.devices.as_deref(), "/devices")?;
 
     let fetch = command::Fetch {
         user,
-        devices: body.devices.map(sorted),
+        devices: requested(&app, body.devices, body.skip_unknown_devices, "/devices")?,
         kinds: sorted_kinds(body.kinds)?,
         caller,
         idempotency_key,
@@ -83,17 +83,22 @@ pub(crate) async fn fetch_many(
     Sender { caller, idempotency_key }: Sender,
     JsonBody(body): JsonBody<FetchMany>,
 ) -> Result<Response, Rejection> {
-    check_users(&body)?;
+    many::check_users(body.users.iter().map(|fetch| &fetch.user), "/user")?;
+    let mut users = Vec::with_capacity(body.users.len());
+    for (position, UserFetch { user, devices }) in body.users.into_iter().enumerate() {
+        let pointer = format!("/users/{position}/devices");
+        users.push((user, requested(&app, devices, body.skip_unknown_devices, &pointer)?));
+    }
     let kinds = sorted_kinds(body.kinds)?;
-    let _admitted = many::admit(&app, &budgets, body.users.len())?;
+    let _admitted = many::admit(&app, &budgets, users.len())?;
 
     let consistency = app.consistency(&uri);
-    let fetches = body.users.into_iter().map(async |wanted| {
+    let fetches = users.into_iter().map(async |(user, devices)| {
         let fetch = command::Fetch {
             idempotency_key: idempotency_key.clone(),
             is_one_of_many: true,
-            user: wanted.user.clone(),
-            devices: wanted.devices.map(sorted),
+            user: user.clone(),
+            devices,
             kinds: kinds.clone(),
             caller: caller.clone(),
             require_one_time_prekey: body.require_opk,
@@ -108,7 +113,7 @@ pub(crate) async fn fetch_many(
                 UserOutcome::Problem(problem)
             }
         };
-        UserResult { user: wanted.user, route, outcome }
+        UserResult { user, route, outcome }
     });
 
     let results = join_all(fetches).await;
@@ -191,7 +196,7 @@ fn from_commit(
         // For a retry, `fetched.index` is the log index of the original fetch, not of this entry.
         Outcome::Fetched(fetched) => {
             let now = app.now().to_seconds();
-            (fetched.index, Ok(convert::fetched(fetch.user, fetched, &fetch.caller, now)))
+            (fetched.index, Ok(convert::fetched(fetch, fetched, now)))
         }
         Outcome::Refused(refusal) => (index, Err(refusal.into())),
         _ => (index, Err(internal())),
@@ -212,7 +217,9 @@ async fn from_replica(
     let command::Fetch { user, devices, kinds, caller, .. } = fetch;
     // Without a time nothing counts as expired, which a stale reply does not promise anyway.
     let now = app.node.time().unwrap_or_default().to_seconds();
-    let is_active = |device: &DeviceView| !app.policy.has_expired(device.last_active, now);
+    let is_wanted = |view: &DeviceView| {
+        devices.includes(view.device) && !app.policy.has_expired(view.last_active, now)
+    };
 
     // Check the access key against the state that we answer from. Admission has checked it too, but
     // before the body arrived and perhaps on another replica, so the user may have rotated it
@@ -223,16 +230,20 @@ async fn from_replica(
             Caller::Anonymous(presented) => peeked.access_key == Some(presented),
             Caller::Identified(_) | Caller::Backend(_) => true,
         };
-        is_allowed && peeked.devices.iter().any(is_active)
+        is_allowed && peeked.devices.iter().any(is_wanted)
     };
 
-    match app.read_stale(&Query::Peek { user: user.clone(), devices }, finds).await {
+    let required = match &devices {
+        Devices::Exactly(required) => Some(required.clone()),
+        Devices::All | Devices::Among(_) => None,
+    };
+    match app.read_stale(&Query::Peek { user: user.clone(), devices: required }, finds).await {
         Ok(Some(Read {
             route,
             answer: QueryResult::Peek(Some(mut peeked)),
             as_of: Some(as_of),
         })) => {
-            peeked.devices.retain(is_active);
+            peeked.devices.retain(is_wanted);
             (route, Ok(convert::peeked(user, &kinds, peeked, as_of, now)))
         }
         failed => {
@@ -240,14 +251,6 @@ async fn from_replica(
             (route, Err(failed.err().unwrap_or(problem)))
         }
     }
-}
-
-fn check_users(body: &FetchMany) -> Result<(), Problem> {
-    many::check_users(body.users.iter().map(|fetch| &fetch.user), "/user")?;
-    for (position, fetch) in body.users.iter().enumerate() {
-        check_devices(fetch.devices.as_deref(), &format!("/users/{position}/devices"))?;
-    }
-    Ok(())
 }
 
 /// Checks the number of requested prekey kinds, and returns them [`sorted`].
@@ -267,25 +270,38 @@ fn sorted<T: Ord>(mut list: Vec<T>) -> Vec<T> {
     list
 }
 
-/// Checks the length of a list of requested devices. `pointer` is the JSON pointer to the
-/// list, for the error.
-fn check_devices(devices: Option<&[DeviceId]>, pointer: &str) -> Result<(), Problem> {
+/// Checks the list of requested `devices`, which is at `pointer` in the body.
+fn requested(
+    app: &App,
+    devices: Option<Vec<AnyDeviceId>>,
+    skips_unknown: bool,
+    pointer: &str,
+) -> Result<Devices, Problem> {
     const MAX: usize = limits::DEVICES_PER_USER_MAX;
-    let Some(devices) = devices else { return Ok(()) };
+    let Some(devices) = devices else { return Ok(Devices::All) };
 
     let number = devices.len();
     if number == 0 || number > MAX {
         let detail = format!("{number} devices, but 1 to {MAX} are allowed");
         return Err(over_limit(pointer, MAX, detail));
     }
-    Ok(())
+    if let Some(position) = devices.iter().position(|device| !is_normalized(device)) {
+        return Err(Problem::with(Code::InvalidBody, NOT_NFC, at(format!("{pointer}/{position}"))));
+    }
+    check_named(&app.node, devices.iter().copied())?;
+
+    if !skips_unknown {
+        return Ok(Devices::Exactly(sorted(devices)));
+    }
+    check_second(&app.node, "`skip_unknown_devices`")?;
+    Ok(Devices::Among(sorted(devices)))
 }
 
 #[cfg(test)]
 mod tests {
     use oncekey_api::bundle::{Bundle, FetchedMany};
     use oncekey_types::{
-        InstallationId, ShardId, UserId,
+        DeviceId, InstallationId, ShardId, UserId,
         key::{IdentityKey, IdentityKind},
     };
 
@@ -296,6 +312,7 @@ mod tests {
         let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
         let bundle = Bundle {
             device: DeviceId(1),
+            device_name: None,
             installation: InstallationId(1),
             registration_id: None,
             identity_key: IdentityKey { kind: IdentityKind::Ed25519, key: vec![7; bytes].into() },
@@ -306,6 +323,7 @@ mod tests {
             user: user.clone(),
             device_list_seq: None,
             bundles: vec![bundle],
+            unknown_devices: Vec::new(),
             repeated: false,
             as_of: None,
         };

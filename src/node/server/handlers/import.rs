@@ -24,10 +24,11 @@ use unicode_normalization::is_nfc;
 use crate::{
     app::{App, json_body::JsonBody},
     http::{
-        extract::NOT_NFC,
+        extract::{NOT_NFC, is_normalized},
         reply::{Rejection, Routed, at, internal},
     },
     keys::publish::{self, Author, Work},
+    version::check_named,
 };
 
 type Shared = State<Arc<App>>;
@@ -72,6 +73,12 @@ async fn check(app: &App, given: import::Device) -> Result<PublishKeys, Problem>
         let detail = format!("the name of the user is invalid: {NOT_NFC}");
         return Err(Problem::with(Code::InvalidBody, detail, at("/user")));
     }
+
+    if !is_normalized(&device) {
+        let detail = format!("the name of the device is invalid: {NOT_NFC}");
+        return Err(Problem::with(Code::InvalidBody, detail, at("/device")));
+    }
+    check_named(&app.node, [device])?;
 
     let signs = given.authentication_key.is_some();
     if signs && app.node.active_version() < ClusterVersion::SECOND {

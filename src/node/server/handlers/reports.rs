@@ -25,7 +25,7 @@ const LOG_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Adds the counts in a device's report to the metrics.
 pub(crate) async fn report(
     State(app): State<Arc<App>>,
-    Extension(ReportPermission(reporter)): Extension<ReportPermission>,
+    Extension(reporter): Extension<ReportPermission>,
     screened: Option<Extension<Screened>>,
     JsonBody(Report(counts)): JsonBody<Report>,
 ) -> Result<StatusCode, Rejection> {
@@ -37,14 +37,16 @@ pub(crate) async fn report(
         return Err(Problem::with(Code::LimitExceeded, detail, extensions).into());
     }
 
-    // Allow one report per minute. Refuse a replay outright, because it would be counted twice, and
-    // would use up the allowance for the device's next report.
+    // Allow a client one report per minute. Refuse a replay outright, because it would be counted
+    // twice, and would use up the allowance for the device's next report.
     let is_replay = screened.is_some_and(|screened| screened.is_replay);
     let too_many = || Problem::new(Code::TooManyReports, "at most one report per minute");
     if is_replay {
         return Err(too_many().into());
     }
-    app.reports.of(&reporter).try_spend(1).map_err(|_| too_many())?;
+    if let ReportPermission::Client(name) = reporter {
+        app.reports.of(&name).try_spend(1).map_err(|_| too_many())?;
+    }
 
     for (reason, count) in counts {
         app.metrics.reported(reason).add(count.into());

@@ -39,11 +39,12 @@ use crate::{
 
 type Shared = State<Arc<App>>;
 
-/// The body limit of a request with erasures or removals. It allows for user names that consist
+/// The body limit of a request with erasures or removals. It allows for names that consist
 /// entirely of control characters, which take six bytes each in JSON. With a lower limit, an
 /// attacker could register such names and have them erased, and every later restore would fail on
 /// this request.
-pub(crate) const ERASURES_MAX_BYTES: usize = Erasures::MAX * (6 * limits::USER_ID_MAX_BYTES + 64);
+pub(crate) const ERASURES_MAX_BYTES: usize =
+    Erasures::MAX * (6 * (limits::USER_ID_MAX_BYTES + limits::DEVICE_NAME_MAX_BYTES) + 64);
 
 /// Begins a restore in every shard.
 pub(crate) async fn begin(

@@ -10,7 +10,7 @@ use axum::{extract::FromRequestParts, http::request::Parts};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oncekey_api::{Code, Problem, header};
 use oncekey_state_machine::command::Caller;
-use oncekey_types::{DeviceId, IdempotencyKey, limits};
+use oncekey_types::{AnyDeviceId, IdempotencyKey, limits};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -20,6 +20,7 @@ use crate::{
         extract,
         reply::{Rejection, internal},
     },
+    version::check_named,
 };
 
 /// The caller of a fetch, and an idempotency key that no other sender of that caller has.
@@ -37,6 +38,10 @@ impl FromRequestParts<Arc<App>> for Sender {
             let detail = "set a unique Idempotency-Key, and reuse it for retries";
             Problem::new(Code::IdempotencyKeyMissing, detail)
         })?;
+
+        if let Caller::Backend(Some(sender)) = &caller {
+            check_named(&app.node, sender.device)?;
+        }
 
         let is_open = matches!(app.authenticator, Authenticator::Open);
         let idempotency_key = match &caller {
@@ -70,11 +75,10 @@ fn random(key: IdempotencyKey) -> Result<IdempotencyKey, Problem> {
     Err(Problem::new(Code::IdempotencyKeyTooShort, detail))
 }
 
-/// Returns the first 16 bytes of `SHA-256(u32 device ‖ key)` in base64url, or the `key` itself
+/// Returns the first 16 bytes of `SHA-256(device ‖ key)` in base64url, or the `key` itself
 /// without a device. All nodes must derive the same, or a retry would take another prekey.
-fn of_device(key: IdempotencyKey, device: Option<DeviceId>) -> Result<IdempotencyKey, Problem> {
+fn of_device(key: IdempotencyKey, device: Option<AnyDeviceId>) -> Result<IdempotencyKey, Problem> {
     let Some(device) = device else { return Ok(key) };
-    let hash =
-        Sha256::new_with_prefix(device.0.to_be_bytes()).chain_update(key.as_str()).finalize();
+    let hash = Sha256::new_with_prefix(device.to_bytes()).chain_update(key.as_str()).finalize();
     IdempotencyKey::new(URL_SAFE_NO_PAD.encode(&hash[..16])).map_err(|_| internal())
 }

@@ -20,13 +20,15 @@ use oncekey_state_machine::{
     query::{Query, QueryResult, TlogQuery},
 };
 use oncekey_tlog::{label_of, vrf};
-use oncekey_types::{AccessKeyHash, IdempotencyKey, TimestampMs, UserId, key::DeviceList, limits};
+use oncekey_types::{
+    AccessKeyHash, IdempotencyKey, TimestampMs, UnixSeconds, UserId, key::DeviceList, limits,
+};
 use tokio::time::timeout_at;
 
 use super::{diagnosis, many};
 use crate::{
     app::{App, Read, json_body::JsonBody},
-    auth::{AccountPermission, ErasePermission},
+    auth::{AccountPermission, Authenticator, ErasePermission},
     http::{
         extract::{self, Params},
         query::{Consistency, ErasureQuery},
@@ -34,6 +36,7 @@ use crate::{
     },
     keys::check,
     limits::rate_limit::RequestBudgets,
+    version::check_second,
 };
 
 /// Proving a user's label takes at least as long as writing this much JSON. The proofs for a
@@ -53,7 +56,7 @@ pub(crate) async fn user(
     };
     let user = params.get("user")?;
     let label = || prove_label(app.vrf.as_deref(), &user);
-    read(&app, &user, access_key, app.consistency(&uri), label).await
+    read(&app, Query::User { user: user.clone() }, access_key, app.consistency(&uri), label).await
 }
 
 /// Returns the devices and device lists of several users. Each is read on its own, perhaps in
@@ -61,10 +64,12 @@ pub(crate) async fn user(
 pub(crate) async fn users(
     State(app): State<Arc<App>>,
     Extension(budgets): Extension<RequestBudgets>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     JsonBody(body): JsonBody<user::ReadUsers>,
 ) -> Result<Response, Rejection> {
     many::check_users(body.users.iter(), "")?;
+    let counted_at = body.counts.then(|| check_counts(&app, &caller)).transpose()?;
     let _admitted = many::admit(&app, &budgets, body.users.len())?;
 
     let consistency = app.consistency(&uri);
@@ -75,7 +80,11 @@ pub(crate) async fn users(
     let labelled = app.json.run(bytes, label_all).await?;
 
     let reads = labelled.into_iter().map(async |(label, user)| {
-        let outcome = match read(&app, &user, None, consistency, || label).await {
+        let query = match counted_at {
+            Some(now) => Query::CountedUser { user: user.clone(), now },
+            None => Query::User { user: user.clone() },
+        };
+        let outcome = match read(&app, query, None, consistency, || label).await {
             Ok(Routed(_, found)) => ReadOutcome::Found(Box::new(found)),
             Err(Rejection(problem)) => {
                 // The request as a whole succeeds, so admission will not count this failure.
@@ -105,19 +114,32 @@ pub(crate) async fn users(
     Ok(json_response(app.json.run(bytes, encode).await?))
 }
 
-/// Reads a user's devices and device list, together with the transparency log's proof for them.
+/// Fails unless `caller` may count the keys of any user. Returns the time, which says which
+/// KeyPackages have expired.
+fn check_counts(app: &App, caller: &Caller) -> Result<UnixSeconds, Problem> {
+    let is_open = matches!(app.authenticator, Authenticator::Open);
+    if !is_open && !matches!(caller, Caller::Backend(_)) {
+        let detail = "`counts` shows how many people write to a user, so it needs a backend key";
+        return Err(Problem::new(Code::ScopeMissing, detail));
+    }
+
+    check_second(&app.node, "`counts`")?;
+    Ok(app.time()?.to_seconds())
+}
+
+/// Answers the `query` for a user's devices and device list, together with the transparency log's
+/// proof for them.
 ///
 /// For an anonymous caller, `access_key` is the hash of the key that it has presented. Admission
 /// may have checked that key against a stale replica, so we compare it again with the state that
 /// answers the read. `label` is called once the read is on its way.
 async fn read(
     app: &App,
-    user: &UserId,
+    query: Query,
     access_key: Option<AccessKeyHash>,
     consistency: Consistency,
     label: impl FnOnce() -> Option<ProvenLabel>,
 ) -> Result<Routed<user::User>, Rejection> {
-    let query = Query::User { user: user.clone() };
     let has_wrong_key = |answer: &QueryResult| match answer {
         QueryResult::User(Some(view)) => access_key.is_some() && view.access_key != access_key,
         _ => access_key.is_some(),
@@ -125,8 +147,11 @@ async fn read(
 
     // A sender needs both this read and a fetch for a first message. The read uses the fetch's
     // deadline, so that without a quorum both fall back to a replica after the same time.
-    let finds =
-        |answer: &QueryResult| !matches!(answer, QueryResult::User(None)) && !has_wrong_key(answer);
+    let finds = |answer: &QueryResult| {
+        let is_unknown =
+            matches!(answer, QueryResult::User(None) | QueryResult::CountedUser(None, _));
+        !is_unknown && !has_wrong_key(answer)
+    };
     let read = app.read_or_stale(&query, consistency, app.fetch_deadline(), finds);
     let proof = async { proof(app, label()?).await };
 
@@ -146,10 +171,19 @@ async fn read(
         return Err(Refusal::WrongAccessKey.into());
     }
 
-    let QueryResult::User(view) = answer else { return Err(internal().into()) };
+    let (view, pools) = match answer {
+        QueryResult::User(view) => (view, Vec::new()),
+        QueryResult::CountedUser(view, pools) => (view, pools),
+        _ => return Err(internal().into()),
+    };
     let detail = "the user has no registered device and no device list";
     let view = view.ok_or_else(|| Problem::new(Code::UnknownUser, detail))?;
-    Ok(Routed(route, convert::user(view, as_of, proof, &app.policy)))
+
+    let mut user = convert::user(view, as_of, proof, &app.policy);
+    for (device, pools) in user.devices.iter_mut().zip(pools) {
+        device.pools = Some(convert::pool_counts(&pools, app.low_watermark));
+    }
+    Ok(Routed(route, user))
 }
 
 /// The output from which a user's label in the transparency log is derived, and its proof.

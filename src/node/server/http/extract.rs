@@ -10,7 +10,7 @@ use axum::{
 use http_body_util::BodyExt as _;
 use oncekey_api::{Code, Problem, header as names, path};
 use oncekey_state_machine::command::OnBehalfOf;
-use oncekey_types::{CallerId, DeviceId, IdempotencyKey};
+use oncekey_types::{AnyDeviceId, CallerId, IdempotencyKey};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use tokio::time::{Instant, timeout_at};
@@ -25,9 +25,14 @@ use crate::{
 };
 
 /// The reason for refusing a name that is not normalized. Unicode can write the same name in
-/// several ways, and each would be another user.
+/// several ways, and each would be another user or device.
 pub(crate) const NOT_NFC: &str =
     "it is not in Unicode Normalization Form C (NFC); normalize names before you use them";
+
+/// Whether `device` has a number, or a name in NFC.
+pub(crate) fn is_normalized(device: &AnyDeviceId) -> bool {
+    device.name().is_none_or(is_nfc)
+}
 
 /// The parameters in the path of a request, percent-decoded.
 pub(crate) struct Params(RawPathParams);
@@ -93,8 +98,14 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<OnBehalfOf>, Problem> 
     use names::{ON_BEHALF_OF, ON_BEHALF_OF_DEVICE};
     let malformed = |name, why| Problem::new(Code::MalformedHeader, format!("{name} {why}"));
 
-    let device = single_header(head, ON_BEHALF_OF_DEVICE)?.map(str::parse).transpose();
-    let device = device.map_err(|_| malformed(ON_BEHALF_OF_DEVICE, "is not the id of a device"))?;
+    let parse_device = |value| {
+        path::device_of_segment(value).filter(is_normalized).ok_or_else(|| {
+            let why = "is not the number of a device, or its name of up to 64 bytes in NFC, \
+                       percent-encoded as in a path";
+            malformed(ON_BEHALF_OF_DEVICE, why)
+        })
+    };
+    let device = single_header(head, ON_BEHALF_OF_DEVICE)?.map(parse_device).transpose()?;
 
     let Some(value) = single_header(head, ON_BEHALF_OF)? else {
         return match device {
@@ -106,7 +117,7 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<OnBehalfOf>, Problem> 
     let user = user.and_then(|user| CallerId::new(user.as_str()).ok()).ok_or_else(|| {
         malformed(ON_BEHALF_OF, "is not the name of a user in NFC, percent-encoded as in a path")
     })?;
-    Ok(Some(OnBehalfOf { user, device: device.map(DeviceId) }))
+    Ok(Some(OnBehalfOf { user, device }))
 }
 
 /// The header `Idempotency-Key`, by which a retry is recognized.

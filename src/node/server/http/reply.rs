@@ -11,7 +11,7 @@ use axum::{
 use oncekey_api::{Code, Problem, bundle::Route, header as names, problem::Extensions, signature};
 use oncekey_raft::{ChangeError, ClusterRefusal, EpochStatus, SubmitError};
 use oncekey_state_machine::outcome::Refusal;
-use oncekey_types::{ByteString, DeviceId, TimestampMs};
+use oncekey_types::{AnyDeviceId, ByteString, TimestampMs};
 use serde::Serialize;
 
 /// Default of `Retry-After`, in seconds.
@@ -219,7 +219,7 @@ pub(crate) fn over_limit(
     Problem::with(Code::LimitExceeded, detail, extensions)
 }
 
-pub(crate) fn unknown_device(device: DeviceId) -> Problem {
+pub(crate) fn unknown_device(device: AnyDeviceId) -> Problem {
     Refusal::UnknownDevice { device }.into()
 }
 

@@ -74,5 +74,5 @@ fn listed_device(listed: &ListedDevice) -> command::ListedDevice {
     };
 
     let authentication_key = (*listed.authentication.as_bytes()).into();
-    command::ListedDevice { device: listed.device, identity_key, authentication_key }
+    command::ListedDevice { device: listed.device.into(), identity_key, authentication_key }
 }

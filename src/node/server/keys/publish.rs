@@ -11,7 +11,7 @@ use oncekey_state_machine::command::{
     AuthenticationKey, Credentials, PoolUpload, PublishKeys, PublishMode, SignedPublish,
 };
 use oncekey_types::{
-    DeviceId, PreKeyKind, UnixSeconds, UserId,
+    AnyDeviceId, PreKeyKind, UnixSeconds, UserId,
     key::{IdentityKey, IdentityKind, SignedPreKey},
     limits,
 };
@@ -29,9 +29,24 @@ use crate::http::reply::{at, over_limit};
 #[derive(Clone)]
 pub(crate) struct Author {
     pub(crate) user: UserId,
-    pub(crate) device: DeviceId,
+    pub(crate) device: AnyDeviceId,
     /// The credentials of a signed request.
     pub(crate) signed_by: Option<Credentials>,
+}
+
+impl Author {
+    /// The device's address, for a `format` that has no place for a name.
+    fn address(&self, format: &str) -> Result<Address, Problem> {
+        let number = self.device.number().ok_or_else(|| {
+            let detail = format!(
+                "a device {format} needs a number from 0 to {} without leading zeros; only devices \
+                 with opaque keys or KeyPackages that do not sign can have names",
+                u32::MAX
+            );
+            Problem::new(Code::InvalidBody, detail)
+        })?;
+        Ok(Address::new(&self.user, number))
+    }
 }
 
 /// The work that checking a request takes.
@@ -74,7 +89,6 @@ pub(crate) fn command(
 ) -> Result<PublishKeys, Problem> {
     check_limits(&body.pools)?;
 
-    let address = Address::new(&author.user, author.device);
     let signed = signed_parts(&author, &identity_key, &body)?;
 
     let keys::PublishKeys { time, epoch, registration_id, signed_prekey, pools, .. } = body;
@@ -82,7 +96,7 @@ pub(crate) fn command(
     // A device that has been offline for long must not get lost in a migration.
     let is_import = matches!(mode, PublishMode::Import { .. });
     let validity = Validity { now, reusable_at: if is_import { UnixSeconds(0) } else { now } };
-    let (signed_prekey, pools) = prekeys(address, &identity_key, signed_prekey, pools, validity)?;
+    let (signed_prekey, pools) = prekeys(&author, &identity_key, signed_prekey, pools, validity)?;
     Ok(PublishKeys {
         user: author.user,
         device: author.device,
@@ -97,9 +111,9 @@ pub(crate) fn command(
     })
 }
 
-/// Checks the prekeys of the device at `address`, by the rules of their format.
+/// Checks the prekeys of `author`, by the rules of their format.
 fn prekeys(
-    address: Address,
+    author: &Author,
     identity_key: &IdentityKey,
     signed_prekey: Option<keys::SignedPreKey>,
     mut pools: Vec<keys::PoolKeys>,
@@ -113,6 +127,7 @@ fn prekeys(
     }
 
     if identity_key.kind == IdentityKind::Curve25519 {
+        author.address("with libsignal's keys")?;
         let identity = libsignal::identity(&identity_key.key)?;
         let prekey = signed_prekey.map(|given| libsignal::signed_prekey(&identity, given));
         let prekey = within("/signed_prekey", prekey.transpose())?;
@@ -122,6 +137,7 @@ fn prekeys(
     let has_prekeys =
         signed_prekey.is_some() || pools.iter().any(|pool| !pool.kind.is_key_package());
     if identity_key.kind == IdentityKind::Ed25519 && has_prekeys {
+        let address = author.address("with Oncekey's keys")?;
         let identity = IdentityPublic::from_ed25519(&identity_key.key.0);
         let owner = native::Owner { address, identity: valid_key("/identity_key/key", identity)? };
         let prekey =
@@ -182,7 +198,7 @@ fn authentication(
         }
     };
 
-    let address = Address::new(&author.user, author.device);
+    let address = author.address("that signs its requests")?;
     let signature = body.authentication_signature.clone().unwrap_or_default();
     verify_authentication_key(&address, &identity, &key, &signature)?;
     Ok(Some(AuthenticationKey { key, signature }))

@@ -57,6 +57,7 @@ use crate::{
         uploads::UploadPermit,
     },
     routes::operations::Operation,
+    version::check_named,
 };
 
 /// Extra time on top of a handler's own deadlines. Only a bug makes a request need it.
@@ -175,6 +176,7 @@ async fn admit(
     operation.query.check(&head.uri)?;
     app.check_restored()?;
     let Some(action) = Action::of(operation.access, head).await? else { return unauthenticated() };
+    check_named(&app.node, action.device())?;
 
     if head.headers.contains_key(header::ACCESS_KEY) {
         return admit_anonymous(app, client, operation, head, body).await;

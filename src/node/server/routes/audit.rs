@@ -1,5 +1,5 @@
-//! The audit log: a line for each change or backup by an operator and for each erasure, which says
-//! who made it. It names the operation, but never the user whom it concerns.
+//! The audit log: a line for each change or backup by an operator, and for each erasure and
+//! diagnosis, which says who made it. It names the operation, but never the user whom it concerns.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use oncekey_api::{
     header, path, user,
 };
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, HashRange, IdempotencyKey, LogIndex, ShardId, TimestampMs, UserId,
+    AnyDeviceId, BackupId, Epoch, HashRange, IdempotencyKey, LogIndex, ShardId, TimestampMs, UserId,
 };
 use serde_json::{Value, json};
 use utoipa::{
@@ -62,7 +62,8 @@ Events may be repeated; ignore those with an unknown name.";
 
 /// All bearer credentials share one scheme, because a generated Java client can set only one.
 const BEARER: &str = "\
-Each operation names the roles that may call it. `backend` is a key from `oncekey token backend`. `user` is a JWT of the \
+Each operation names the roles that may call it. `backend` is a key from `oncekey token backend`, with the right for it. \
+`user` is a JWT of the \
 operator's account system, which acts for a device only if `auth.devices` allows that. `support` and `erase` are JWTs with \
 the scope in `auth.support_scope` or `auth.erase_scope`.";
 
@@ -234,7 +235,7 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
     match access {
         Access::OpenOnAdmin | Access::OpenRateLimited | Access::OpenUnlimited => (vec![], vec![]),
         Access::Operator => (vec![operator()], vec![CertificateRequired]),
-        Access::Support => (vec![support(), operator()], token_codes.into()),
+        Access::Support => (vec![backend(), support(), operator()], token_codes.into()),
         Access::Erase => (vec![backend(), erase(), operator()], token_codes.into()),
         Access::Fetch | Access::ReadUser => (vec![backend(), token(none())], token_codes.into()),
         Access::Keys => (
@@ -244,8 +245,12 @@ fn authentication(access: Access) -> (Vec<SecurityRequirement>, Vec<Code>) {
         Access::DeviceList => {
             (vec![token(none())], [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat())
         }
-        Access::Device | Access::Events | Access::Report => (
+        Access::Device | Access::Events => (
             vec![signed(none()), token(none())],
+            [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
+        ),
+        Access::Report => (
+            vec![backend(), signed(none()), token(none())],
             [token_codes, SIGNATURE_CODES, &[UserMismatch]].concat(),
         ),
         Access::Remove => (
@@ -300,7 +305,7 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     };
     let ids: [(&str, RefOr<Schema>); 7] = [
         ("user", UserId::schema()),
-        ("device", DeviceId::schema()),
+        ("device", AnyDeviceId::schema()),
         ("from", hash(0)),
         ("to", hash(1)),
         ("backup", BackupId::schema()),
@@ -317,7 +322,7 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
     let (required, query) = match operation.query {
         QueryParams::None | QueryParams::Any => (Required::False, vec![]),
         QueryParams::Device => {
-            (Required::True, vec![("user", UserId::schema()), ("device", DeviceId::schema())])
+            (Required::True, vec![("user", UserId::schema()), ("device", AnyDeviceId::schema())])
         }
         QueryParams::Time => (Required::True, vec![("time", TimestampMs::schema())]),
         QueryParams::Count => (Required::False, vec![("list", listing_schema()), stale()]),
@@ -353,9 +358,10 @@ fn parameters(operation: &Operation) -> Vec<Parameter> {
         parameters.push(user);
 
         let name = header::ON_BEHALF_OF_DEVICE;
-        let mut device = parameter(name, ParameterIn::Header, Required::False, DeviceId::schema());
+        let mut device =
+            parameter(name, ParameterIn::Header, Required::False, AnyDeviceId::schema());
         device.description = Some(
-            "The device of that user, which then has its own limits and idempotency keys."
+            "The device of that user, percent-encoded. It then has its own limits and idempotency keys."
                 .to_owned(),
         );
         parameters.push(device);

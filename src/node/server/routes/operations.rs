@@ -42,7 +42,7 @@ pub(crate) enum Audit {
     Always,
     /// One command sends millions of these requests, so each actor gets one line a minute.
     Sampled,
-    /// The operation neither changes nor exports anything.
+    /// The operation neither changes anything nor shows anything about users.
     Never,
 }
 
@@ -252,11 +252,12 @@ pub(crate) static OPERATIONS: &[Operation] = &[
         .summary("Diagnose why senders can or cannot reach a user: devices, pools, rate limits and the transparency log. \
                Consumes no prekey.")
         .access(Access::Support)
+        .audit(Audit::Always)
         .query(QueryParams::Diagnosis)
         .replies(Json(json::<diagnosis_types::Diagnosis>))
         .problems(&[&[UnknownUser, NoQuorum]]),
     operation(Post, path::USERS, "users", handler!(users::users))
-        .summary("Get the devices and device lists of several users. Consumes no prekey.")
+        .summary("Get the devices and device lists of several users, and optionally their counts. Consumes no prekey.")
         .access(Access::ReadUser)
         .query(QueryParams::Stale)
         .body(json::<user::ReadUsers>)
@@ -469,7 +470,7 @@ pub(crate) static OPERATIONS: &[Operation] = &[
 
 #[cfg(test)]
 mod tests {
-    use oncekey_api::backup::{Erasure, Erasures};
+    use oncekey_api::backup::{DeviceAddress, Erasure, Erasures, Removals};
     use oncekey_types::{InstallationId, UserId};
 
     use super::*;
@@ -482,6 +483,17 @@ mod tests {
         let bytes = serde_json::to_vec(&erasures).unwrap().len();
         let operation =
             OPERATIONS.iter().find(|operation| operation.path == path::RESTORE_ERASURES).unwrap();
+        assert!(bytes <= operation.body_max_bytes, "{bytes}");
+    }
+
+    #[test]
+    fn a_restore_takes_the_removals_of_the_longest_names() {
+        let user = UserId::new("\u{1}".repeat(limits::USER_ID_MAX_BYTES)).unwrap();
+        let device = "\u{1}".repeat(limits::DEVICE_NAME_MAX_BYTES).parse().unwrap();
+        let removals = Removals { removals: vec![DeviceAddress { user, device }; Erasures::MAX] };
+        let bytes = serde_json::to_vec(&removals).unwrap().len();
+        let operation =
+            OPERATIONS.iter().find(|operation| operation.path == path::RESTORE_REMOVALS).unwrap();
         assert!(bytes <= operation.body_max_bytes, "{bytes}");
     }
 }

@@ -24,6 +24,7 @@ use crate::{
         connections::{Connection, InUse},
         rate_limit::RequestBudgets,
     },
+    version::check_named,
 };
 
 /// Authenticates a request, checks its query, and reads a JSON body into memory. `operation` is
@@ -56,7 +57,7 @@ pub(super) async fn admit(
 }
 
 /// Checks that the caller is an operator, who may do everything. A diagnosis or an erasure is also
-/// allowed with a token that has the right scope, so `oncekey user` works with either.
+/// allowed with a token or a backend key that may do it, so `oncekey user` works with each.
 async fn authorize(app: &App, access: Access, head: &mut Parts) -> Result<(), Rejection> {
     let operator = if app.required.operators {
         Authenticator::operator(head, &app.certificates)
@@ -70,6 +71,8 @@ async fn authorize(app: &App, access: Access, head: &mut Parts) -> Result<(), Re
 
     // Only operations on a user have an action, for which their handler needs a permission.
     let Some(action) = Action::of(access, head).await? else { return Ok(operator?) };
+
+    check_named(&app.node, action.device())?;
 
     let takes_token = matches!(access, Access::Support | Access::Erase);
     match operator {

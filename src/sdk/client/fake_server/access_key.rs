@@ -32,7 +32,7 @@ impl Inner {
         let key: HashedAccessKey = parse(call);
         self.check_write_time(key.time)?;
 
-        let put = PutAccessKey { user, device, key, by: self.credentials(call) };
+        let put = PutAccessKey { user, device: device.into(), key, by: self.credentials(call) };
         self.commit(Command::PutAccessKey(put)).map(|_| Vec::new())
     }
 

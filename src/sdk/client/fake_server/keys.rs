@@ -87,7 +87,7 @@ impl Inner {
         let last_resort = body.pools.iter_mut().find_map(|pool| pool.last_resort.take());
         let publish = PublishKeys {
             user,
-            device,
+            device: device.into(),
             time: body.time,
             epoch: body.epoch,
             mode: PublishMode::Register,
@@ -113,9 +113,9 @@ impl Inner {
         let (user, device) = owner.clone();
         let now = self.now().to_seconds();
         let list = Listing { ids: with_ids, reusable_keys: false };
-        match self.ask(&Query::Summary { user, device, now, list }) {
+        match self.ask(&Query::Summary { user, device: device.into(), now, list }) {
             QueryResult::Summary(Some(summary)) => Ok(summary),
-            _ => Err(Refusal::UnknownDevice { device }.into()),
+            _ => Err(Refusal::UnknownDevice { device: device.into() }.into()),
         }
     }
 }

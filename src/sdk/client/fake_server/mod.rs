@@ -220,7 +220,10 @@ impl FakeServer {
         let owner = owner(user, device);
         let shown = inner.user(&owner.0).unwrap().devices.into_iter();
         let signer = shown
-            .map(|shown| command::Signer { device: shown.device, key: shown.authentication_key })
+            .map(|shown| command::Signer {
+                device: shown.device.into(),
+                key: shown.authentication_key,
+            })
             .find(|signer| signer.device == owner.1);
         // A later time would be a write that the device's key store does not know.
         let time = inner.summary(&owner, false).unwrap().last_write;
@@ -333,7 +336,7 @@ impl Inner {
         time: TimestampMs,
         by: command::Credentials,
     ) -> Body {
-        let remove = RemoveDevice { user, device, time, by };
+        let remove = RemoveDevice { user, device: device.into(), time, by };
         self.commit(Command::RemoveDevice(remove)).map(|_| Vec::new())
     }
 
@@ -405,10 +408,10 @@ impl Inner {
 
     fn fetch_many(&mut self, call: &Call) -> FetchedMany {
         let request = call.idempotency_key.clone().unwrap();
-        let FetchMany { users, kinds, require_opk } = parse(call);
+        let FetchMany { users, kinds, require_opk, .. } = parse(call);
         let results = users.into_iter().map(|UserFetch { user, devices }| {
             let request = IdempotencyKey::new(format!("{request}-{user}")).unwrap();
-            let fetch = Fetch { devices, kinds: kinds.clone(), require_opk };
+            let fetch = Fetch { devices, kinds: kinds.clone(), require_opk, ..Fetch::default() };
             let outcome = match self.fetch(&user, &anyone(), request, fetch) {
                 Ok(fetched) => UserOutcome::Fetched(fetched),
                 Err(problem) => UserOutcome::Problem(problem),
@@ -426,7 +429,7 @@ impl Inner {
         user: &UserId,
         caller: &Caller,
         request: IdempotencyKey,
-        Fetch { devices, kinds, require_opk }: Fetch,
+        Fetch { devices, kinds, require_opk, .. }: Fetch,
     ) -> Result<Fetched, Problem> {
         let now = self.now().to_seconds();
         if let Some(as_of) = self.as_of {
@@ -438,17 +441,17 @@ impl Inner {
             };
         }
 
-        let fetch = Command::Fetch(command::Fetch {
+        let fetch = command::Fetch {
             user: user.clone(),
-            devices,
+            devices: devices.map_or(command::Devices::All, command::Devices::Exactly),
             kinds,
             caller: caller.clone(),
             idempotency_key: request,
             is_one_of_many: false,
             require_one_time_prekey: require_opk,
-        });
-        match self.commit(fetch)? {
-            Outcome::Fetched(fetched) => Ok(convert::fetched(user.clone(), fetched, caller, now)),
+        };
+        match self.commit(Command::Fetch(fetch.clone()))? {
+            Outcome::Fetched(fetched) => Ok(convert::fetched(fetch, fetched, now)),
             other => panic!("{other:?}"),
         }
     }
@@ -482,7 +485,7 @@ impl Inner {
 fn linked(signed: DeviceList) -> command::DeviceList {
     let list = Parsed::from_bytes(&signed.list.0).unwrap();
     let devices = list.devices().iter().map(|listed| command::ListedDevice {
-        device: listed.device,
+        device: listed.device.into(),
         identity_key: wire::identity(&listed.identity),
         authentication_key: (*listed.authentication.as_bytes()).into(),
     });

@@ -20,7 +20,7 @@ fn put_key_at(device: u32, number: u8, time: TimestampMs) -> Command {
     let hash = AccessKey::from_bytes([number; 16]).hash_for(&user());
     Command::PutAccessKey(PutAccessKey {
         user: user(),
-        device: DeviceId(device),
+        device: DeviceId(device).into(),
         key: HashedAccessKey { time, hash },
         by: signed_by(&listed(device), Token::Missing),
     })

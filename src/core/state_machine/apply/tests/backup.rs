@@ -131,7 +131,8 @@ fn a_device_that_the_restore_has_removed_stays_away() {
         old.publish(publish(device, Vec::new()));
     }
     let put = step(RestoreStep::Put(backup(&old)));
-    let remove = |device| step(RestoreStep::Remove { user: user(), device: DeviceId(device) });
+    let remove =
+        |device| step(RestoreStep::Remove { user: user(), device: DeviceId(device).into() });
 
     let mut new = Shard::new();
     new.batch(vec![step(RestoreStep::Begin(None)), put.clone(), remove(2), put, remove(2)]);

@@ -16,7 +16,7 @@ use oncekey_types::{
 use crate::{
     BundleMode, Checksum, ClusterVersion, IdempotencyIndex, Kind, apply_next,
     command::{
-        Batch, Caller, Command, Credentials, DeviceList, Erase, Fetch, Policy, PoolUpload,
+        Batch, Caller, Command, Credentials, DeviceList, Devices, Erase, Fetch, Policy, PoolUpload,
         PublishKeys, PutAccessKey, PutDeviceList, RemoveDevice, Signer, Token,
     },
     digest::PreKeyTag,
@@ -176,13 +176,13 @@ fn publish(device: u32, time: u64, pools: Vec<PoolUpload>) -> PublishKeys {
 
 fn remove(device: u32, by: Credentials) -> Command {
     let time = TimestampMs(if device > DEVICES { 2 } else { 200 });
-    Command::RemoveDevice(RemoveDevice { user: bob(), device: DeviceId(device), time, by })
+    Command::RemoveDevice(RemoveDevice { user: bob(), device: DeviceId(device).into(), time, by })
 }
 
 fn fetch(caller: usize, kinds: Vec<PreKeyKind>) -> Fetch {
     Fetch {
         user: bob(),
-        devices: None,
+        devices: Devices::All,
         kinds,
         caller: Caller::Identified(CallerId::new(caller.to_string()).unwrap()),
         idempotency_key: IdempotencyKey::new("key").unwrap(),
@@ -274,7 +274,7 @@ fn a_command_drops_at_most_the_pools_of_one_device() {
 fn other_writes_read_at_most_one_record_of_each_device() {
     let key = HashedAccessKey { time: TimestampMs(200), hash: AccessKeyHash([1; 32]) };
     let by = Credentials::OPERATOR;
-    let put_access_key = PutAccessKey { user: bob(), device: DeviceId(FULL), key, by };
+    let put_access_key = PutAccessKey { user: bob(), device: DeviceId(FULL).into(), key, by };
     accepted(Command::PutAccessKey(put_access_key), 10, 20);
     accepted(remove(999, Credentials::OPERATOR), 10, 20);
     accepted(put_list(Credentials::OPERATOR), 55, 40);
@@ -287,7 +287,7 @@ fn other_writes_read_at_most_one_record_of_each_device() {
 #[test]
 fn a_fetch_costs_what_it_returns() {
     let of_one_device = |device| Fetch {
-        devices: Some(vec![DeviceId(device)]),
+        devices: Devices::Exactly(vec![DeviceId(device).into()]),
         ..fetch(1000, vec![PreKeyKind::X25519])
     };
     accepted(Command::Fetch(of_one_device(FULL)), 15, 20);
@@ -313,7 +313,12 @@ fn a_query_reads_no_keys_from_the_pools() {
     answered(&Query::Peek { user: bob(), devices: None }, 35, 25);
     let device = DeviceId(FULL);
     answered(
-        &Query::Summary { user: bob(), device, now: UnixSeconds(0), list: Listing::IDS },
+        &Query::Summary {
+            user: bob(),
+            device: device.into(),
+            now: UnixSeconds(0),
+            list: Listing::IDS,
+        },
         11,
         140,
     );

@@ -100,7 +100,8 @@ fn an_erased_user_is_unknown_and_leaves_only_records_without_the_name() {
 fn no_identity_key_of_an_erased_user_registers_again_under_any_number() {
     let mut shard = erased_shard();
     for (former_device, number) in [(1, 1), (2, 2), (1, 7)] {
-        let again = PublishKeys { device: DeviceId(number), ..registration(former_device, &[100]) };
+        let again =
+            PublishKeys { device: DeviceId(number).into(), ..registration(former_device, &[100]) };
         assert_eq!(shard.apply(again.into()), OF_ERASED_USER);
     }
     name_is_in_no_record(&shard.state, &user());
@@ -155,7 +156,7 @@ fn an_erasure_with_a_time_takes_only_the_owner_of_that_time() {
     assert_eq!(shard.apply(erase_at("a", 9)), before_owner(9, 10));
 
     // A device that is added later does not protect the owner.
-    shard.publish(PublishKeys { device: DeviceId(2), ..owner_at(1, 30) });
+    shard.publish(PublishKeys { device: DeviceId(2).into(), ..owner_at(1, 30) });
     assert_eq!(shard.apply(erase_at("b", 20)), erased_below(3));
 
     // The leader's clock, which is far ahead of these times, does not hold up the next owner.
@@ -230,7 +231,7 @@ fn another_name_with_the_same_hash_is_not_affected() {
 fn a_backup_has_no_hash_of_a_caller() {
     let shard = used_shard();
     let tag = digest::caller(&user(), Some(&CallerId::new("alice").unwrap()));
-    let tag = tag.between(None, oncekey_types::DeviceId(1)).0.to_be_bytes();
+    let tag = tag.between(None, oncekey_types::DeviceId(1).into()).0.to_be_bytes();
     let has_tag = |value: &[u8]| value.windows(tag.len()).any(|bytes| bytes == tag);
     assert!(shard.state.records().any(|(_, value)| has_tag(value)));
     let backup = records_in(
@@ -243,5 +244,5 @@ fn a_backup_has_no_hash_of_a_caller() {
 
 /// The first registration of device 1 with keys that bob never had, and with these ids.
 pub(super) fn next_owner(ids: &[u32]) -> Command {
-    registration_of(&ListedDevice { device: DeviceId(1), ..listed(9) }, ids).into()
+    registration_of(&ListedDevice { device: DeviceId(1).into(), ..listed(9) }, ids).into()
 }

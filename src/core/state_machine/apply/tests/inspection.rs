@@ -57,7 +57,7 @@ proptest! {
         shard.register(1, &Vec::from_iter(1..=keys));
         shard.apply(Command::PutAccessKey(PutAccessKey {
             user: user(),
-            device: DeviceId(1),
+            device: DeviceId(1).into(),
             key: access_key(),
             by: Credentials::OPERATOR,
         }));

@@ -40,7 +40,7 @@ fn a_fetch_takes_one_key_of_each_kind_or_none() {
     let fetched = shard.apply(fetch_requiring("a", &both));
     assert_eq!(issued(&fetched), [1, 10]);
     let refused = Outcome::Refused(Refusal::OneTimePreKeyRequired {
-        device: DeviceId(1),
+        device: DeviceId(1).into(),
         kind: MLS,
         withheld: false,
     });
@@ -57,7 +57,7 @@ fn a_one_time_kem_prekey_is_not_required_beside_one_for_x25519() {
     let both = [PreKeyKind::X25519, PreKeyKind::MlKem1024];
     let refused = |kind| {
         Outcome::Refused(Refusal::OneTimePreKeyRequired {
-            device: DeviceId(1),
+            device: DeviceId(1).into(),
             kind,
             withheld: false,
         })
@@ -98,7 +98,7 @@ fn expired_keys_behind_one_with_a_longer_life_do_not_count() {
 /// `upload` from `device`, with KeyPackages of so many `bytes`.
 fn sized(upload: Command, device: u32, bytes: usize) -> Command {
     let Command::PublishKeys(mut publish) = upload else { unreachable!() };
-    publish.device = DeviceId(device);
+    publish.device = DeviceId(device).into();
     let upload = &mut publish.pools[0];
     let last_resort = upload.last_resort.iter_mut().map(|last_resort| &mut last_resort.prekey);
     for prekey in upload.one_time_prekeys.iter_mut().chain(last_resort) {

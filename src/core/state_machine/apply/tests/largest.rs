@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use oncekey_tlog::vrf;
 use oncekey_types::{
-    AccessKeyHash, ByteString, CallerId, DeviceId, HashRange, HashedAccessKey, IdempotencyKey,
-    LogIndex, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
+    AccessKeyHash, AnyDeviceId, ByteString, CallerId, DeviceId, HashRange, HashedAccessKey,
+    IdempotencyKey, LogIndex, OneTimePreKeyId, PreKeyKind, TimestampMs, UnixSeconds, UserId,
     key::{KemPreKey, OneTimePreKey, SignedPreKey},
     limits::*,
 };
@@ -41,6 +41,10 @@ fn token_user() -> UserId {
     UserId::new("t".repeat(USER_ID_MAX_BYTES)).unwrap()
 }
 
+fn longest_name(device: u32) -> AnyDeviceId {
+    format!("{device:0>DEVICE_NAME_MAX_BYTES$}").parse().unwrap()
+}
+
 fn kinds() -> Vec<PreKeyKind> {
     let key_packages = (1..).map(PreKeyKind::KeyPackage);
     let kinds = [PreKeyKind::X25519, PreKeyKind::MlKem1024].into_iter().chain(key_packages);
@@ -50,13 +54,18 @@ fn kinds() -> Vec<PreKeyKind> {
 impl Largest {
     /// Applies `commands` as one entry, after encoding and decoding it.
     fn apply(&mut self, commands: Vec<Command>, mode: BundleMode<'_>) -> Vec<Outcome> {
-        let Shard { state, idempotency_index, time, policy, version, index } = &mut self.shard;
-        let time = TimestampMs(*time);
+        let Shard { time, policy, version, .. } = self.shard;
+        let time = TimestampMs(time);
         let (batch, bytes) =
-            entry::Commands::new(commands).unwrap().encode(time, time, *policy, *version);
+            entry::Commands::new(commands).unwrap().encode(time, time, policy, version);
         assert!(entry::decode(&bytes).unwrap() == batch);
+        self.apply_batch(&batch, mode)
+    }
+
+    fn apply_batch(&mut self, batch: &Batch, mode: BundleMode<'_>) -> Vec<Outcome> {
+        let Shard { state, idempotency_index, index, .. } = &mut self.shard;
         *index += 1;
-        let applied = apply_next(state, LogIndex(*index), &batch, idempotency_index, mode).unwrap();
+        let applied = apply_next(state, LogIndex(*index), batch, idempotency_index, mode).unwrap();
         state.commit(applied.changes);
         for outcome in &applied.outcomes {
             assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -120,7 +129,7 @@ impl Largest {
         let number = self.next();
         Command::Fetch(Fetch {
             user: token_user(),
-            devices: Some((1..=DEVICES).map(DeviceId).collect()),
+            devices: Devices::Exactly((1..=DEVICES).map(longest_name).collect()),
             kinds: kinds(),
             caller: Caller::Identified(
                 CallerId::new(format!("{number:0>CALLER_ID_MAX_BYTES$}")).unwrap(),
@@ -142,6 +151,7 @@ impl Largest {
         for device in 1..=DEVICES {
             let mut command = publish(device, Vec::new());
             command.user = token_user();
+            command.device = longest_name(device);
             command.identity_key.key = vec![1; IDENTITY_KEY_MAX_BYTES].into();
             command.signed_prekey = Some(self.signed_prekey());
             for kind in kinds() {
@@ -174,15 +184,17 @@ impl Largest {
 
         let key = HashedAccessKey { time: TimestampMs(u64::MAX), hash: AccessKeyHash([1; 32]) };
         let by = Credentials::OPERATOR;
-        let put = PutAccessKey { user: longest_user(), device: DeviceId(1), key, by };
+        let put = PutAccessKey { user: longest_user(), device: DeviceId(1).into(), key, by };
         self.apply_one(Command::PutAccessKey(put));
     }
 
     /// Another user has had more devices than are remembered.
     fn come_and_go(&mut self) {
         for device in 1..=2 * REMOVED_DEVICES_MAX as u32 + 1 {
-            self.apply_one(register(device, &[]));
-            self.apply_one(remove_itself(device));
+            let name = longest_name(device);
+            self.apply_one(PublishKeys { device: name, ..publish(device, Vec::new()) }.into());
+            let removal = removal(device, Credentials::OPERATOR);
+            self.apply_one(RemoveDevice { device: name, ..removal }.into());
         }
         let is_former = |(key, _): &(&[u8], _)| Kind::of(key) == Some(Kind::FormerDevices);
         let (key, value) = self.shard.state.records().find(is_former).unwrap();
@@ -256,13 +268,15 @@ fn the_largest_commands_outcomes_and_records_fit_their_formats() {
         let fetch = largest.fetch();
         largest.apply_one(fetch);
     }
-    // All fetches of an entry share one idempotency record.
-    let fetches = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
-    largest.apply(fetches, BundleMode::SKIP);
-    let device = DeviceId(1);
+    // No entry has room for all of these, but a split puts them into one idempotency record.
+    let commands = (0..BATCH_COMMANDS_MAX).map(|_| largest.fetch()).collect();
+    let Shard { time, policy, version, .. } = largest.shard;
+    let time = TimestampMs(time);
+    let batch = Batch { time, wall: time, policy, version, commands };
+    largest.apply_batch(&batch, BundleMode::SKIP);
     let now = UnixSeconds(0);
-    for user in [longest_user(), token_user()] {
-        largest.answer(&Query::User { user: user.clone() });
+    for (user, device) in [(longest_user(), DeviceId(1).into()), (token_user(), longest_name(1))] {
+        largest.answer(&Query::CountedUser { user: user.clone(), now });
         largest.answer(&Query::Peek { user: user.clone(), devices: None });
         largest.answer(&Query::Summary { user, device, now, list: Listing::IDS });
     }

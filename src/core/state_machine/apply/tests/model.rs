@@ -12,7 +12,7 @@ mod rights;
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncekey_types::{
-    ByteString, CallerId, DeviceId, Epoch, HashedAccessKey, IdempotencyKey, InstallationId,
+    AnyDeviceId, ByteString, CallerId, Epoch, HashedAccessKey, IdempotencyKey, InstallationId,
     LogIndex, OneTimePreKeyId, PreKeyKind, Seq, SignalRegistrationId, TimestampMs, UnixSeconds,
     UserId,
     key::{IdentityKind, OneTimePreKey},
@@ -51,8 +51,8 @@ pub(super) struct Model {
 struct Bucket {
     /// `None` for the anonymous callers.
     caller: Option<CallerId>,
-    calling: Option<DeviceId>,
-    target: DeviceId,
+    calling: Option<AnyDeviceId>,
+    target: AnyDeviceId,
 }
 
 /// What a write depends on, besides its user.
@@ -87,7 +87,7 @@ impl Context {
 /// The current owner of a name, and what is left of the earlier ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct User {
-    pub(super) devices: BTreeMap<DeviceId, Device>,
+    pub(super) devices: BTreeMap<AnyDeviceId, Device>,
     pub(super) signs: Option<bool>,
     pub(super) lists: Vec<DeviceList>,
     account_key_reset: Option<AccountKeyReset>,
@@ -100,7 +100,7 @@ pub(super) struct User {
     installations: u32,
     resets: u32,
     /// When devices were removed, each with its id. An erasure has none.
-    endings: Vec<(Option<DeviceId>, TimestampMs)>,
+    endings: Vec<(Option<AnyDeviceId>, TimestampMs)>,
     pub(super) erased: Erased,
     /// The rare things that writes have done, which no outcome shows.
     pub(super) events: Vec<&'static str>,
@@ -191,7 +191,7 @@ impl User {
     }
 
     /// Whether the keys of `device` are handed out.
-    fn serves(&self, device: DeviceId) -> bool {
+    fn serves(&self, device: AnyDeviceId) -> bool {
         self.lists.last().is_none_or(|list| list.devices.contains(&self.devices[&device].keys))
     }
 
@@ -529,6 +529,12 @@ impl Model {
                     resets: user.resets,
                     access_key: user.access_key.map(|key| key.hash),
                 }))
+            }
+            Query::CountedUser { user, .. } => {
+                let plain = self.answer(&Query::User { user: user.clone() });
+                let QueryResult::User(view) = plain else { unreachable!() };
+                let pools = self.users[user].devices.values().map(|device| device.summaries(false));
+                QueryResult::CountedUser(view, pools.collect())
             }
             Query::Peek { user, devices } => QueryResult::Peek(known(user).and_then(|user| {
                 let all = user.devices.keys().copied().collect();

@@ -405,7 +405,7 @@ fn many_removals_neither_erase_a_tombstone_nor_hold_up_a_registered_device() {
         shard.apply(removal_at(100 + u64::from(device), device));
     }
 
-    let late = PublishKeys { device: DeviceId(2), ..at(50, Vec::new()) };
+    let late = PublishKeys { device: DeviceId(2).into(), ..at(50, Vec::new()) };
     assert_eq!(shard.too_late(late), LaterEvent::Removal);
     shard.publish(refill_at(50, [1]));
     assert_eq!(shard.apply(removal_at(51, 1)), Outcome::DeviceRemoved);
@@ -443,7 +443,7 @@ fn a_late_registration_does_not_reclaim_the_id_from_the_same_device_with_a_later
 #[test]
 fn a_thief_cannot_keep_the_id_of_a_listed_device_with_times_in_the_future() {
     let with_keys_of = |owner, offset| {
-        let keys = ListedDevice { device: DeviceId(2), ..listed(owner) };
+        let keys = ListedDevice { device: DeviceId(2).into(), ..listed(owner) };
         PublishKeys { time: time(offset), ..registration_of(&keys, &[]) }
     };
     let mut shard = Shard::new();

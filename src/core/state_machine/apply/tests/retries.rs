@@ -3,11 +3,11 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use oncekey_types::{DeviceId, LogIndex, TimestampMs, UserId};
+use oncekey_types::{AnyDeviceId, DeviceId, LogIndex, TimestampMs, UserId};
 
 use super::shard::*;
 use crate::{
-    command::{Command, Fetch, Policy, PublishKeys},
+    command::{Command, Devices, Fetch, Policy, PublishKeys},
     outcome::{Fetched, OneTimePreKeyResult, Outcome, Refusal},
 };
 
@@ -67,7 +67,7 @@ impl Retries {
 }
 
 /// The devices of an answer that have a one-time prekey, each with that key.
-fn keys(fetched: &Fetched) -> Vec<(DeviceId, &OneTimePreKeyResult)> {
+fn keys(fetched: &Fetched) -> Vec<(AnyDeviceId, &OneTimePreKeyResult)> {
     let bundles = fetched.bundles.iter();
     let all = bundles
         .flat_map(|bundle| bundle.one_time_prekeys.iter().map(|(_, key)| (bundle.device, key)));
@@ -119,7 +119,10 @@ fn change(shard: &mut Shard, change: Change, step: u8) {
 /// A fetch of all devices or of selected ones, that requires one-time prekeys or not.
 fn requests() -> [Fetch; 4] {
     let Command::Fetch(all) = fetch("alice", "a") else { unreachable!() };
-    let selected = Fetch { devices: Some(vec![DeviceId(1), DeviceId(2)]), ..all.clone() };
+    let selected = Fetch {
+        devices: Devices::Exactly(vec![DeviceId(1).into(), DeviceId(2).into()]),
+        ..all.clone()
+    };
     let required = |fetch: &Fetch| Fetch { require_one_time_prekey: true, ..fetch.clone() };
     [required(&all), required(&selected), all, selected]
 }
@@ -156,7 +159,7 @@ fn after_any_three_changes_a_retry_gets_what_is_left_of_its_first_answer() {
                 Some((device, installation, u32::from(installation.0 == device)))
             });
             let got = again.bundles.iter().zip(issued(&outcome));
-            let got = got.map(|(bundle, id)| (bundle.device.0, bundle.installation, id));
+            let got = got.map(|(bundle, id)| (number_of(bundle.device), bundle.installation, id));
             assert_eq!(got.collect::<Vec<_>>(), left.collect::<Vec<_>>(), "{story}");
             assert!(shard.state.records().eq(before.records()), "{story} changed the state");
         }

@@ -140,7 +140,7 @@ fn a_new_account_key_waits_for_objections_of_the_other_devices() {
     let status = shard.summary(2).unwrap();
     assert_eq!(
         status.account_key_reset.map(|reset| reset.device),
-        Some(DeviceId(3)),
+        Some(DeviceId(3).into()),
         "the others see it"
     );
     assert_eq!(account_key_reset(&mut shard, 4, false), refused, "the approval is for one device");
@@ -197,7 +197,7 @@ fn a_listed_device_reclaims_its_id_and_an_unlisted_one_does_not() {
     shard.apply(put_list(1, &[1]));
     shard.apply(remove_itself(1));
     let with_keys_of = |other, id| {
-        let keys = ListedDevice { device: DeviceId(1), ..listed(other) };
+        let keys = ListedDevice { device: DeviceId(1).into(), ..listed(other) };
         Command::from(registration_of(&keys, &[id]))
     };
     let refused = Outcome::Refused(Refusal::SignerMismatch);
@@ -231,5 +231,5 @@ fn only_the_removed_installation_learns_of_its_removal_and_its_last_write() {
     by_another.signed.as_mut().unwrap().by = signed_by(&listed(2), Token::User);
     assert_eq!(shard.apply(by_another.into()), Outcome::Refused(Refusal::SignerMismatch));
 
-    shard.publish(unless_removed(&ListedDevice { device: DeviceId(1), ..listed(2) }));
+    shard.publish(unless_removed(&ListedDevice { device: DeviceId(1).into(), ..listed(2) }));
 }

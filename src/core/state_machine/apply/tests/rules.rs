@@ -101,20 +101,23 @@ fn a_caller_has_a_limit_for_each_target_device_and_for_each_device_that_a_backen
     shard.policy.per_caller = BucketPolicy { capacity: 1, refill_ms: 100 };
     shard.register(1, &[1, 2, 3, 4]);
     shard.register(2, &[1, 2, 3, 4]);
-    let mut fetch_from = |calling: Option<u32>, devices: Option<Vec<DeviceId>>| {
+    let mut fetch_from = |calling: Option<u32>, devices: Devices| {
         let Command::Fetch(fetch) = fetch("nobody", &shard.index.to_string()) else {
             unreachable!()
         };
-        let sender = OnBehalfOf { user: "alice".parse().unwrap(), device: calling.map(DeviceId) };
+        let sender = OnBehalfOf {
+            user: "alice".parse().unwrap(),
+            device: calling.map(|id| DeviceId(id).into()),
+        };
         let caller = Caller::Backend(Some(sender));
         issued(&shard.apply(Command::Fetch(Fetch { caller, devices, ..fetch })))
     };
 
-    assert_eq!(fetch_from(None, Some(vec![DeviceId(1)])), [1]);
-    assert_eq!(fetch_from(None, None), [0, 1], "only device 1 is withheld");
-    assert_eq!(fetch_from(Some(7), None), [2, 2]);
-    assert_eq!(fetch_from(Some(7), None), [0, 0]);
-    assert_eq!(fetch_from(Some(8), None), [3, 3]);
+    assert_eq!(fetch_from(None, Devices::Exactly(vec![DeviceId(1).into()])), [1]);
+    assert_eq!(fetch_from(None, Devices::All), [0, 1], "only device 1 is withheld");
+    assert_eq!(fetch_from(Some(7), Devices::All), [2, 2]);
+    assert_eq!(fetch_from(Some(7), Devices::All), [0, 0]);
+    assert_eq!(fetch_from(Some(8), Devices::All), [3, 3]);
     assert_eq!(shard.fetch("alice", "token"), [0, 0], "her token has the limit without a device");
 }
 

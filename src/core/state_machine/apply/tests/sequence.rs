@@ -16,7 +16,7 @@ use std::{
 };
 
 use oncekey_types::{
-    BackupId, DeviceId, Epoch, LogIndex, PreKeyKind, TimestampMs, UnixSeconds, UserId,
+    AnyDeviceId, BackupId, DeviceId, Epoch, LogIndex, PreKeyKind, TimestampMs, UnixSeconds, UserId,
 };
 use proptest::{collection::vec, option, prelude::*, test_runner::TestRunner};
 
@@ -58,6 +58,15 @@ const BASE_MS: i64 = 1_000_000;
 /// The only retry window of histories with splits. So records expire in the order of their queue,
 /// and the model knows which are left to move.
 const SPLIT_RETRY_WINDOW_MS: u64 = 20_000;
+
+/// The last device has a name. Another has the highest number, whose bytes begin like a name's.
+fn device_id(device: u32) -> AnyDeviceId {
+    match device {
+        1 => DeviceId(1).into(),
+        2 => DeviceId(u32::MAX).into(),
+        _ => "01".parse().unwrap(),
+    }
+}
 
 /// The shards and the model.
 struct Run {
@@ -282,10 +291,11 @@ impl Run {
         for user in USERS.map(user_id) {
             let mut queries = vec![
                 Query::User { user: user.clone() },
+                Query::CountedUser { user: user.clone(), now: UnixSeconds(0) },
                 Query::AccessKey { user: user.clone() },
                 Query::Peek { user: user.clone(), devices: None },
             ];
-            for device in (1..=DEVICES).map(DeviceId) {
+            for device in (1..=DEVICES).map(device_id) {
                 let devices = Some(vec![device]);
                 queries.push(Query::Peek { user: user.clone(), devices });
                 for list in [Listing::NOTHING, Listing::ALL] {

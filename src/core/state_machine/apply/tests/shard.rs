@@ -6,7 +6,7 @@ use std::{
 };
 
 use oncekey_types::{
-    CallerId, DeviceId, IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq,
+    AnyDeviceId, CallerId, DeviceId, IdempotencyKey, InstallationId, LogIndex, PreKeyKind, Seq,
     SignalRegistrationId, TimestampMs, UnixSeconds, UserHash, UserId,
     key::{self, OneTimePreKey, SignedPreKey},
 };
@@ -117,8 +117,12 @@ impl Shard {
 
     pub(super) fn summary(&self, device: u32) -> Option<DeviceSummary> {
         let now = TimestampMs(self.time + WALL_AHEAD).to_seconds();
-        let query =
-            Query::Summary { user: user(), device: DeviceId(device), now, list: Listing::NOTHING };
+        let query = Query::Summary {
+            user: user(),
+            device: DeviceId(device).into(),
+            now,
+            list: Listing::NOTHING,
+        };
         match query::answer(&self.state, &query).unwrap() {
             QueryResult::Summary(summary) => summary,
             other => panic!("not a summary: {other:?}"),
@@ -152,6 +156,10 @@ pub(super) const MLS: PreKeyKind = PreKeyKind::KeyPackage(1);
 
 pub(super) fn user() -> UserId {
     UserId::new("bob").unwrap()
+}
+
+pub(super) fn number_of(device: AnyDeviceId) -> u32 {
+    device.number().unwrap().0
 }
 
 /// So many users, in the order of their hashes.
@@ -192,7 +200,7 @@ pub(super) fn rotation(id: u32) -> PublishKeys {
 }
 
 pub(super) fn removal(device: u32, by: Credentials) -> RemoveDevice {
-    RemoveDevice { user: user(), device: DeviceId(device), time: next_time(), by }
+    RemoveDevice { user: user(), device: DeviceId(device).into(), time: next_time(), by }
 }
 
 pub(super) fn remove_itself(device: u32) -> Command {
@@ -216,7 +224,7 @@ pub(super) fn next_time() -> TimestampMs {
 pub(super) fn publish(device: u32, pools: Vec<PoolUpload>) -> PublishKeys {
     PublishKeys {
         user: user(),
-        device: DeviceId(device),
+        device: DeviceId(device).into(),
         time: next_time(),
         epoch: None,
         mode: PublishMode::Register,
@@ -241,7 +249,7 @@ pub(super) fn registration_of(keys: &ListedDevice, ids: &[u32]) -> PublishKeys {
     PublishKeys {
         identity_key: keys.identity_key.clone(),
         signed: Some(signed(keys)),
-        ..registration(keys.device.0, ids)
+        ..registration(number_of(keys.device), ids)
     }
 }
 
@@ -334,7 +342,7 @@ pub(super) fn put(list: DeviceList) -> Command {
 pub(super) fn fetch(caller: &str, idempotency_key: &str) -> Command {
     Command::Fetch(Fetch {
         user: user(),
-        devices: None,
+        devices: Devices::All,
         kinds: vec![PreKeyKind::X25519],
         caller: Caller::Identified(CallerId::new(caller).unwrap()),
         idempotency_key: IdempotencyKey::new(idempotency_key).unwrap(),

@@ -91,7 +91,7 @@ struct Table {
 
 impl Table {
     fn publish(&mut self, command: &PublishKeys, installation: &Installation) {
-        let device = command.device.0;
+        let device = number_of(command.device);
         let known = self.rows.remove(&device).filter(|row| row.installation == *installation);
         let mut row = known.unwrap_or_else(|| {
             self.installations.push((device, installation.clone()));
@@ -252,7 +252,7 @@ impl Run {
     fn send(&mut self, write: Write, time: TimestampMs) -> Outcome {
         let command = match write {
             Write::Publish(mut publish) => {
-                let device = self.shard.summary(publish.device.0);
+                let device = self.shard.summary(number_of(publish.device));
                 if let Some(stored) = device.filter(|_| publish.mode == PublishMode::Update) {
                     publish.identity_key = stored.identity_key;
                 }
@@ -279,7 +279,7 @@ impl Run {
         };
 
         for bundle in fetched.bundles {
-            let pool = &mut self.table.rows.get_mut(&bundle.device.0).unwrap().pool;
+            let pool = &mut self.table.rows.get_mut(&number_of(bundle.device)).unwrap().pool;
             if let OneTimePreKeyResult::Issued(OneTimePreKey { id, key, .. }) =
                 &bundle.one_time_prekeys[0].1
             {
@@ -292,8 +292,12 @@ impl Run {
     fn compare(&self, step: &Step) -> TestCaseResult {
         for device in DEVICES {
             let now = UnixSeconds(0);
-            let query =
-                Query::Summary { user: user(), device: DeviceId(device), now, list: Listing::ALL };
+            let query = Query::Summary {
+                user: user(),
+                device: DeviceId(device).into(),
+                now,
+                list: Listing::ALL,
+            };
             let Ok(QueryResult::Summary(summary)) = query::answer(&self.shard.state, &query) else {
                 unreachable!()
             };

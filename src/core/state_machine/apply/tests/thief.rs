@@ -271,7 +271,7 @@ impl Theft {
     }
 
     fn device(&self, device: u32) -> Option<DeviceView> {
-        let query = Query::Peek { user: user(), devices: Some(vec![DeviceId(device)]) };
+        let query = Query::Peek { user: user(), devices: Some(vec![DeviceId(device).into()]) };
         let Ok(QueryResult::Peek(peeked)) = query::answer(&self.shard.state, &query) else {
             panic!()
         };
@@ -295,13 +295,14 @@ impl Theft {
     /// installation and publishes, with the latest time that the server accepts.
     fn clean_up(&mut self, token: Token) {
         self.outwait_clocks();
-        let is_users = |view: &DeviceView| keys_of(view) == listed(view.device.0);
+        let is_users = |view: &DeviceView| keys_of(view) == listed(number_of(view.device));
         let others = self.devices().into_iter().filter(|view| !is_users(view));
         for DeviceView { device, .. } in others.collect::<Vec<_>>() {
-            self.register(device.0, Key::Same, Key::Same, false, WRITE_TIME_AHEAD_MAX);
-            self.upload(device.0, WRITE_TIME_AHEAD_MAX, 1);
+            self.register(number_of(device), Key::Same, Key::Same, false, WRITE_TIME_AHEAD_MAX);
+            self.upload(number_of(device), WRITE_TIME_AHEAD_MAX, 1);
 
-            let outcome = self.remove(device.0, signed_by(&listed(LEFT), token), Duration::ZERO);
+            let outcome =
+                self.remove(number_of(device), signed_by(&listed(LEFT), token), Duration::ZERO);
             assert_eq!(outcome, Outcome::DeviceRemoved, "device {device}");
         }
     }
@@ -347,8 +348,8 @@ proptest! {
                     let by = signed_by(&listed(LEFT), Token::Missing);
                     // The device may have just registered, with a time that is ahead.
                     theft.outwait_clocks();
-                    theft.upload(device.0, WRITE_TIME_AHEAD_MAX, 1);
-                    let outcome = theft.remove(device.0, by, Duration::ZERO);
+                    theft.upload(number_of(device), WRITE_TIME_AHEAD_MAX, 1);
+                    let outcome = theft.remove(number_of(device), by, Duration::ZERO);
                     prop_assert_eq!(outcome, Outcome::DeviceRemoved);
                     prop_assert_eq!(theft.shard.summary(LEFT).unwrap().account_key_reset, None);
                 }

@@ -49,7 +49,8 @@ use oncekey_raft::{
 };
 use oncekey_state_machine::{
     command::{
-        BucketPolicy, Caller, Command, Credentials, Fetch, Policy, PublishKeys, RemoveDevice,
+        BucketPolicy, Caller, Command, Credentials, Devices, Fetch, Policy, PublishKeys,
+        RemoveDevice,
     },
     outcome::{OneTimePreKeyResult, Outcome},
     query::{Listing, Query, QueryResult},
@@ -267,17 +268,22 @@ fn register() -> Command {
 /// Removes a device of Bob that was registered with a [sample](PublishKeys::sample).
 fn removal(device: DeviceId) -> Command {
     let by = Credentials::OPERATOR;
-    Command::RemoveDevice(RemoveDevice { user: bob(), device, time: TimestampMs(2), by })
+    Command::RemoveDevice(RemoveDevice {
+        user: bob(),
+        device: device.into(),
+        time: TimestampMs(2),
+        by,
+    })
 }
 
 fn summary(user: UserId, device: DeviceId) -> Query {
-    Query::Summary { user, device, now: UnixSeconds(0), list: Listing::NOTHING }
+    Query::Summary { user, device: device.into(), now: UnixSeconds(0), list: Listing::NOTHING }
 }
 
 fn fetch(request: u32) -> Fetch {
     Fetch {
         user: bob(),
-        devices: None,
+        devices: Devices::All,
         kinds: vec![PreKeyKind::X25519],
         caller: Caller::Identified(CallerId::new("alice").unwrap()),
         idempotency_key: IdempotencyKey::new(format!("request-{request}")).unwrap(),

@@ -131,7 +131,7 @@ impl Joining {
 /// Makes so many entries in the shard of Bob, which change nothing.
 async fn write(node: &Node, entries: u32) {
     for _ in 0..entries {
-        let unknown_device = Some(vec![DeviceId(DEVICES + 1)]);
+        let unknown_device = Devices::Exactly(vec![DeviceId(DEVICES + 1).into()]);
         submit(node, Command::Fetch(Fetch { devices: unknown_device, ..fetch(u32::MAX) })).await;
     }
 }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use oncekey_api::{Code, Problem};
-use oncekey_types::{DeviceId, TimestampMs, UnixSeconds, UserId};
+use oncekey_types::{AnyDeviceId, TimestampMs, UnixSeconds, UserId};
 use serde_json::{Map, Value};
 use unicode_normalization::is_nfc;
 
@@ -24,7 +24,7 @@ pub(crate) struct TokenIdentity {
     pub(crate) user: Option<UserId>,
     /// `None` if the device claim is missing or is not a device id. An issuer may use a claim of
     /// that name for something else.
-    pub(crate) device: Option<DeviceId>,
+    pub(crate) device: Option<AnyDeviceId>,
     /// Whether the bearer may read the diagnosis of any user.
     pub(crate) may_diagnose: bool,
     /// Whether the bearer may erase any user, and remove any device.

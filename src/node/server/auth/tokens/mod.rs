@@ -18,7 +18,7 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use oncekey_api::{Code, Problem};
 use oncekey_raft::environment::{Blocking, Clock, throttle::Throttle};
-use oncekey_types::{DeviceId, UserId, limits};
+use oncekey_types::{AnyDeviceId, UserId, limits};
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 
@@ -48,10 +48,10 @@ pub(crate) struct TokenVerifier {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum BudgetOwner {
     User(UserId),
-    Device(UserId, DeviceId),
+    Device(UserId, AnyDeviceId),
     /// The tokens that name a device. The device's signed requests have a separate budget, so that
     /// the thief of a token cannot exhaust it and keep the device from reacting.
-    DeviceToken(UserId, DeviceId),
+    DeviceToken(UserId, AnyDeviceId),
     /// All tokens that name no user.
     Programs,
 }

@@ -12,7 +12,11 @@ use oncekey_api::{
     },
 };
 use oncekey_state_machine::outcome::AccountKeyReset;
-use oncekey_types::{DeviceId, PreKeyKind, UnixSeconds};
+use oncekey_types::{
+    DeviceId, PreKeyKind, UnixSeconds,
+    limits::{POOL_MAX, UPLOAD_MAX},
+    plural,
+};
 
 const NO_DEVICES: &str = "no_devices";
 const NO_DEVICE_LIST: &str = "no_device_list";
@@ -54,16 +58,24 @@ pub(super) struct Context {
 /// Lists the findings about a user: first for the cluster, the account and its rate limits, then
 /// for each device.
 pub(super) fn of_user(diagnosis: &Diagnosis, context: &Context) -> Vec<Finding> {
-    let mut builder = FindingsBuilder { diagnosis, context, device: None, findings: Vec::new() };
+    let mut builder = FindingsBuilder {
+        diagnosis,
+        context,
+        device: None,
+        device_name: None,
+        findings: Vec::new(),
+    };
     builder.cluster();
     builder.account();
     builder.limits();
 
     for device in &diagnosis.devices {
         builder.device = Some(device.device);
+        builder.device_name.clone_from(&device.device_name);
         builder.device(device);
     }
 
+    builder.device_name = None;
     for listed in &context.listed_devices {
         if !diagnosis.devices.iter().any(|device| device.device == *listed) {
             builder.device = Some(*listed);
@@ -82,6 +94,7 @@ pub(super) fn of_sender(diagnosis: Result<Diagnosis, Problem>) -> Vec<Finding> {
         severity,
         kind: format!("sender_{kind}"),
         device: None,
+        device_name: None,
         detail,
     };
 
@@ -98,7 +111,7 @@ pub(super) fn of_sender(diagnosis: Result<Diagnosis, Problem>) -> Vec<Finding> {
     };
 
     let relevant = findings.into_iter().filter(|finding| OF_SENDERS.contains(&&*finding.kind));
-    let reworded = relevant.map(|Finding { severity, kind, device, detail }| {
+    let reworded = relevant.map(|Finding { severity, kind, device, detail, .. }| {
         let detail = match device {
             Some(device) => format!("device {device} of the sender: {detail}"),
             None => format!("the sender: {detail}"),
@@ -116,6 +129,7 @@ struct FindingsBuilder<'a> {
     context: &'a Context,
     /// The device that the next findings are about.
     device: Option<DeviceId>,
+    device_name: Option<String>,
     findings: Vec<Finding>,
 }
 
@@ -123,7 +137,8 @@ impl FindingsBuilder<'_> {
     fn add(&mut self, severity: FindingSeverity, kind: &str, detail: impl Into<String>) {
         let kind = kind.to_owned();
         let detail = detail.into();
-        self.findings.push(Finding { severity, kind, device: self.device, detail });
+        let device_name = self.device_name.clone();
+        self.findings.push(Finding { severity, kind, device: self.device, device_name, detail });
     }
 
     fn since(&self, time: UnixSeconds) -> String {
@@ -325,6 +340,7 @@ impl FindingsBuilder<'_> {
             ),
         };
 
+        let room = POOL_MAX.saturating_sub(count as usize);
         if count == 0 {
             let state = if pool.expired > 0 {
                 "has only expired keys"
@@ -349,6 +365,14 @@ impl FindingsBuilder<'_> {
         } else if count <= pool.low_watermark {
             let detail = format!("its {kind} pool is low; its app refills it when it syncs");
             self.add(Note, "pool_low", detail);
+        } else if room < UPLOAD_MAX {
+            let detail = format!(
+                "its {kind} pool has room for {}; a publish with more is refused whole, and then \
+                 rotates no signed or last-resort prekey either; the app should count before it \
+                 refills, or the backend should send `replace`",
+                plural(room, "more key")
+            );
+            self.add(Note, "pool_full", detail);
         }
     }
 }

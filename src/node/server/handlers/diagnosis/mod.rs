@@ -120,7 +120,11 @@ async fn diagnose(
     };
     let context = Context {
         has_library_device: account.devices.iter().any(may_use_library),
-        listed_devices: account.listed_devices.clone(),
+        listed_devices: account
+            .listed_devices
+            .iter()
+            .filter_map(|device| device.number())
+            .collect(),
         account_key_reset: account.account_key_reset,
         was_reset: account.list.resets > 0,
         was_erased: inspection.was_erased,
@@ -205,7 +209,8 @@ fn device(app: &App, device: &InspectedDevice) -> DiagnosedDevice {
     };
 
     DiagnosedDevice {
-        device: device.device,
+        device: device.device.number_in_replies(),
+        device_name: device.device.name().map(str::to_owned),
         signs: device.signs,
         listed: device.is_listed,
         last_active: device.last_active,

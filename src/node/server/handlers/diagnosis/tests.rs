@@ -31,6 +31,7 @@ impl Case {
         let signed =
             DiagnosedSignedPreKey { uploaded: NOW, expires: Some(LATER), has_kem_prekey: true };
         let device = DiagnosedDevice {
+            device_name: None,
             device: DeviceId(1),
             signs: true,
             listed: true,
@@ -85,7 +86,7 @@ impl Case {
 }
 
 const ACCOUNT_KEY_RESET: AccountKeyReset = AccountKeyReset {
-    device: DeviceId(2),
+    device: oncekey_types::AnyDeviceId::Number(DeviceId(2)),
     installation: InstallationId(2),
     at: TimestampMs(0),
     date: TimestampMs(0),
@@ -123,6 +124,7 @@ const CAUSES: &[Cause] = &[
     (Error, "pool_empty", |case| case.run_out_of_key_packages(NOW)),
     (Warning, "pool_limit_reached", |case| case.pool().available = 0),
     (Warning, "pool_reserved", |case| case.pool().available_anonymously = 0),
+    (Note, "pool_full", |case| case.pool().count = 801),
     (Note, "pool_low", |case| case.pool().count = 50),
 ];
 

@@ -77,7 +77,7 @@ async fn only_a_backend_names_a_device_and_only_together_with_its_user() {
     let with_token = of_device(of_alice(), "1").bearer(&world.issuer.token("alice"));
     let cases = vec![
         case("without a user", alone.bearer(BACKEND_KEY), "malformed_header"),
-        case("no id", of_device(of_alice(), "phone").bearer(BACKEND_KEY), "malformed_header"),
+        case("no id", of_device(of_alice(), "%ff").bearer(BACKEND_KEY), "malformed_header"),
         case("with a token", with_token, "scope_missing"),
     ];
     world.refuse_all(cases).await;

@@ -1,6 +1,6 @@
 //! Credentials that stand for more than one device: backend keys, and tokens that name no device.
 
-use oncekey_api::path;
+use oncekey_api::{backend_key::Right, path};
 use oncekey_server::config::{Auth, UnitRate, auth::DeviceAuth};
 use oncekey_types::AccessKey;
 use serde_json::json;
@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::support::{
     Device, Fixture, Request, World, case,
-    credentials::{BACKEND_KEY, Issuer, hash_of},
+    credentials::{BACKEND_KEY, Issuer, hash_of, listed},
     http::read_reply,
 };
 
@@ -57,7 +57,8 @@ async fn a_backend_makes_the_four_calls_with_or_without_an_issuer() {
 #[tokio::test]
 async fn a_retry_with_the_next_backend_key_gets_the_same_prekey() {
     let next = "oncekey_backend_next";
-    let world = World::with(3, |config| config.backend_keys.push(hash_of(next))).await;
+    let world =
+        World::with(3, |config| config.backend_keys.push(listed(next, &Right::DEFAULT))).await;
     let fetch = Request::fetch(world.bob.bundles_path(), "k", &json!({}));
     let first = world.node.ok(fetch.clone().bearer(BACKEND_KEY)).await.json();
     let retry = world.node.ok(fetch.bearer(next)).await.json();

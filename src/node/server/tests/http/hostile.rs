@@ -363,12 +363,14 @@ async fn a_bad_path_leads_nowhere() {
         (&long, "malformed_path"),
         ("/v1/users/nobody", "unknown_user"),
         ("/v1/users/bob/devices/2/keys", "unknown_device"),
+        ("/v1/users/bob/devices/01/keys", "unknown_device"),
+        ("/v1/users/bob/devices/%31%00/keys", "unknown_device"),
         ("/v1/users/bob?x=1", "malformed_query"),
         ("/v1/users/bob/devices/1/keys?list=all", "malformed_query"),
     ] {
         cases.push(case(target, Request::get(target), code));
     }
-    for device in ["x", "-1", "4294967296", "01", "+1", "1.0", "%20", "%31%00"] {
+    for device in ["%ff", "%2e", "1%", &"1".repeat(65)] {
         let target = format!("/v1/users/bob/devices/{device}");
         cases.push(case(&target, Request::get(format!("{target}/keys")), "malformed_path"));
         let removal = Request::new("DELETE", format!("{target}?time=1"));

@@ -90,6 +90,9 @@ async fn without_a_quorum_a_node_answers_from_its_replica_only_if_asked_and_pops
     assert_eq!((&body["repeated"], local.header("oncekey-index")), (&json!(false), None));
 
     node.ok(fetch(&json!({"devices": [1]}))).await;
+    let some = node.ok(fetch(&json!({"devices": [1, 2], "skip_unknown_devices": true}))).await;
+    assert_eq!(some.json()["bundles"], body["bundles"]);
+    assert_eq!(some.json()["unknown_devices"], Value::Null, "device 2 may have registered");
     let user = node.send(Request::get(allowing_stale(&bob.user_path()))).await.json();
     assert!(user["as_of"].as_u64().unwrap() > 0, "{user}");
     let count = Request::get(allowing_stale(&path::keys_with_ids(&bob.user, bob.device)));
@@ -134,7 +137,7 @@ async fn without_a_quorum_a_node_answers_from_its_replica_only_if_asked_and_pops
     let ready = node.ask_admin(Request::get("/readyz")).await;
     assert_eq!(ready.problem_code(), "not_ready");
     assert!(!ready.json()["reasons"].as_array().unwrap().is_empty(), "{ready:?}");
-    assert_eq!(node.metric("oncekey_bundles_unavailable_total").await, 2.0);
+    assert_eq!(node.metric("oncekey_bundles_unavailable_total").await, 3.0);
     assert_eq!(node.metric(changes).await, changes_before, "its campaigns are vain");
 }
 

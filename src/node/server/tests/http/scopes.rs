@@ -96,7 +96,7 @@ async fn the_scope_for_erasing_allows_only_erasing_and_removing() {
 }
 
 #[tokio::test]
-async fn a_backend_key_allows_only_the_four_calls_and_reading_and_erasing_users() {
+async fn a_backend_key_allows_only_the_four_calls_and_reports_and_reading_and_erasing_users() {
     let allowed = allowed_with(BACKEND_KEY).await.join(" ");
-    assert_eq!(allowed, "count_keys erase fetch fetch_many publish_keys remove user users");
+    assert_eq!(allowed, "count_keys erase fetch fetch_many publish_keys remove report user users");
 }

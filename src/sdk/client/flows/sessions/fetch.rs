@@ -237,7 +237,8 @@ impl<'a> Fetcher<'a> {
 
     async fn send(self, request: Request) -> Result<UncheckedFetch, FetchError> {
         let Request { user, devices, idempotency_key, require_opk } = request.clone();
-        let body = json(&Fetch { devices, kinds: KINDS.to_vec(), require_opk });
+        let devices = devices.map(|devices| devices.into_iter().map(Into::into).collect());
+        let body = json(&Fetch { devices, kinds: KINDS.to_vec(), require_opk, ..Fetch::default() });
         let post = |credentials| {
             let call =
                 Call::new(Method::Post, path::user_bundles(&user), body.clone(), credentials);
@@ -261,8 +262,12 @@ impl<'a> Fetcher<'a> {
         let users = Vec::from_iter(
             requests.iter().map(|request| UserFetch { user: request.user.clone(), devices: None }),
         );
-        let body =
-            json(&FetchMany { users, kinds: KINDS.to_vec(), require_opk: first.require_opk });
+        let body = json(&FetchMany {
+            users,
+            kinds: KINDS.to_vec(),
+            require_opk: first.require_opk,
+            skip_unknown_devices: false,
+        });
         let call = Call::new(Method::Post, path::BUNDLES.to_owned(), body, Credentials::Token)
             .allowing_stale();
 

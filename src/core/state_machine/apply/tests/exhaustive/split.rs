@@ -100,7 +100,8 @@ impl Setup {
         self.check_backups(replicas);
         let keys = self.users.iter().cloned().map(|user| {
             let now = UnixSeconds(0);
-            let query = Query::Summary { user, device: DeviceId(1), now, list: Listing::NOTHING };
+            let query =
+                Query::Summary { user, device: DeviceId(1).into(), now, list: Listing::NOTHING };
             match replicas.answer(&query) {
                 QueryResult::Summary(Some(summary)) => {
                     summary.pools.iter().find(|pool| pool.kind == KIND).map(|pool| pool.count)

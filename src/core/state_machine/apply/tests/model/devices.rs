@@ -137,7 +137,7 @@ impl User {
         }
     }
 
-    fn check_import(&self, id: DeviceId) -> Result<(), Refusal> {
+    fn check_import(&self, id: AnyDeviceId) -> Result<(), Refusal> {
         let is_former = self.former.iter().any(|former| former.keys.device == id);
         if self.devices.contains_key(&id) {
             Err(Refusal::ImportOfExistingDevice)
@@ -197,7 +197,7 @@ impl User {
         command: &PublishKeys,
         old: Option<&Device>,
         &Context { wall, policy, bounds, is_first_version, .. }: &Context,
-    ) -> Result<Option<DeviceId>, Refusal> {
+    ) -> Result<Option<AnyDeviceId>, Refusal> {
         let new = as_listed(command);
         let has_other_identity = old.is_some_and(|old| old.keys.identity_key != new.identity_key);
         if has_other_identity && command.mode != PublishMode::ReplaceIdentity {
@@ -319,7 +319,7 @@ impl User {
         Ok(Outcome::DeviceRemoved)
     }
 
-    fn end_installation(&mut self, id: DeviceId, last_write: TimestampMs, context: &Context) {
+    fn end_installation(&mut self, id: AnyDeviceId, last_write: TimestampMs, context: &Context) {
         let device = self.devices.remove(&id).expect("is registered");
         self.account_key_reset.take_if(|reset| reset.device == id);
         let registration_id = device.remembered_id().filter(|_| !context.is_first_version);
@@ -327,18 +327,18 @@ impl User {
     }
 
     /// Refuses all writes for the device `id` from before this `time`.
-    fn add_ending(&mut self, id: DeviceId, time: TimestampMs) {
+    fn add_ending(&mut self, id: AnyDeviceId, time: TimestampMs) {
         self.endings.push((Some(id), time.max(self.ended(id))));
     }
 
     /// When the last device with this id was removed.
-    fn removed(&self, id: DeviceId) -> TimestampMs {
+    fn removed(&self, id: AnyDeviceId) -> TimestampMs {
         let own = self.endings.iter().filter(|(other, _)| *other == Some(id));
         own.map(|(_, time)| *time).max().unwrap_or_default()
     }
 
     /// When the last device with this id was removed, or the user was erased.
-    fn ended(&self, id: DeviceId) -> TimestampMs {
+    fn ended(&self, id: AnyDeviceId) -> TimestampMs {
         let erasures = self.endings.iter().filter(|(other, _)| other.is_none());
         erasures.map(|(_, time)| *time).fold(self.removed(id), TimestampMs::max)
     }

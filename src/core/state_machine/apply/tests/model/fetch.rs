@@ -11,7 +11,7 @@ impl Model {
         policy: &Policy,
         command: &Fetch,
     ) -> Result<Outcome, Refusal> {
-        if let Some(requested) = &command.devices
+        if let Some(requested) = command.devices.listed()
             && (requested.is_empty() || !requested.is_sorted_by(|a, b| a < b))
         {
             return Err(Refusal::Malformed { what: Malformed::Devices });
@@ -88,20 +88,26 @@ impl Model {
         let wall = self.wall;
         let user = &self.users[&command.user];
         user.check_known()?;
-        let all: Vec<DeviceId> = user.devices.keys().copied().collect();
-        let requested = command.devices.as_ref().unwrap_or(&all);
-        if let Some(&device) = requested.iter().find(|device| !all.contains(device)) {
-            return Err(Refusal::UnknownDevice { device });
+        let all: Vec<AnyDeviceId> = user.devices.keys().copied().collect();
+        let requested = command.devices.listed().unwrap_or(&all);
+        let (requested, devices): (Vec<_>, Vec<_>) =
+            requested.iter().partition(|device| all.contains(device));
+        let skips_unknown = matches!(command.devices, Devices::Among(_));
+        if let Some(&device) = devices.first().filter(|_| !skips_unknown) {
+            let lists_all = devices.len() > 1 && self.version > ClusterVersion::FIRST;
+            return Err(match lists_all {
+                true => Refusal::UnknownDevices { devices },
+                false => Refusal::UnknownDevice { device },
+            });
         }
-        let is_there = |id: &&DeviceId| !user.devices[*id].has_expired(policy, wall);
-        let requested: Vec<DeviceId> = requested.iter().filter(is_there).copied().collect();
-        let first = *requested
-            .iter()
-            .find(|id| user.serves(**id))
-            .or(requested.first())
-            .ok_or(Refusal::DevicesExpired)?;
+        let is_there = |id: &&AnyDeviceId| !user.devices[*id].has_expired(policy, wall);
+        let requested: Vec<AnyDeviceId> = requested.iter().filter(is_there).copied().collect();
+        let first = requested.iter().find(|id| user.serves(**id)).or(requested.first()).copied();
+        if first.is_none() && !skips_unknown {
+            return Err(Refusal::DevicesExpired);
+        }
         let old = user.clone();
-        let has = |id: DeviceId, kind: PreKeyKind| {
+        let has = |id: AnyDeviceId, kind: PreKeyKind| {
             let device = &old.devices[&id];
             let is_valid = |signed: &SignedPreKey| {
                 signed.expires.is_none_or(|expires| wall.to_seconds() < expires)
@@ -142,6 +148,7 @@ impl Model {
 
         if command.require_one_time_prekey
             && granted.is_empty()
+            && let Some(first) = first
             && let Some(kind) = lacks(first).or(needed.first().copied())
         {
             let withheld = lacks(first).is_none();
@@ -202,7 +209,7 @@ impl Model {
 fn charge(
     policy: &Policy,
     command: &Fetch,
-    target: DeviceId,
+    target: AnyDeviceId,
     is_rationed: bool,
 ) -> Option<((UserId, Bucket), u64)> {
     let share = if command.kinds.iter().all(|kind| kind.is_key_package()) { 5 } else { 1 };

@@ -115,7 +115,7 @@ impl User {
         begun.or(new).ok_or(Refusal::AccountKeyMismatch).map(Some)
     }
 
-    pub(super) fn can_object_to(&self, device: DeviceId) -> bool {
+    pub(super) fn can_object_to(&self, device: AnyDeviceId) -> bool {
         self.devices.keys().any(|other| *other != device && self.serves(*other))
     }
 
@@ -133,7 +133,7 @@ impl User {
         })
     }
 
-    fn is_oldest(&self, id: DeviceId) -> bool {
+    fn is_oldest(&self, id: AnyDeviceId) -> bool {
         let oldest = self.devices.values().min_by_key(|device| device.first);
         oldest.is_some_and(|oldest| oldest.keys.device == id)
     }

@@ -67,11 +67,15 @@ impl Run {
                 // Only within a shard is it noticed that an idempotency key is used for two users.
                 let of_user = if self.may_split { USERS[user] } else { "" };
                 let key = format!("request-{of_user}{idempotency_key}");
+                let listed =
+                    devices.as_ref().map(|ids| ids.iter().copied().map(device_id).collect());
                 Command::Fetch(Fetch {
                     user: user_id(USERS[user]),
-                    devices: devices
-                        .as_ref()
-                        .map(|ids| ids.iter().copied().map(DeviceId).collect()),
+                    devices: match listed {
+                        None => Devices::All,
+                        Some(listed) if idempotency_key % 2 == 0 => Devices::Exactly(listed),
+                        Some(listed) => Devices::Among(listed),
+                    },
                     kinds: kinds.clone(),
                     caller: self.caller(&user_id(USERS[user]), caller),
                     idempotency_key: IdempotencyKey::new(key).unwrap(),
@@ -101,7 +105,7 @@ impl Run {
             (2, Some(current)) => Caller::Anonymous(current.hash),
             (4, _) => Caller::Backend(None),
             (5 | 6, _) => {
-                let device = (number == 6).then_some(DeviceId(1));
+                let device = (number == 6).then(|| device_id(DEVICES));
                 Caller::Backend(Some(OnBehalfOf { user: "caller-0".parse().unwrap(), device }))
             }
             _ => Caller::Anonymous(AccessKey::from_bytes([0; 16]).hash_for(user)),
@@ -110,7 +114,7 @@ impl Run {
 
     fn write(&mut self, owner: Owner, write: &Write, sender: Sender, time: TimestampMs) -> Command {
         let user = user_id(USERS[owner.user]);
-        let device = DeviceId(owner.device);
+        let device = device_id(owner.device);
         let by = self.credentials(owner, sender, &self.keys(owner, Holder::Usual));
         match write {
             Write::Publish(publish) => self.publish(owner, publish, sender, time).into(),
@@ -190,7 +194,7 @@ impl Run {
     /// The keys of a `holder`. The devices 2 and 3 share their identity keys, and each owner of a
     /// name has other keys.
     fn keys(&self, owner: Owner, holder: Holder) -> ListedDevice {
-        let device = DeviceId(owner.device);
+        let device = device_id(owner.device);
         let has_other_identity = matches!(holder, Holder::OtherIdentityKey | Holder::OtherKeys);
         let has_other_key = matches!(holder, Holder::OtherAuthenticationKey | Holder::OtherKeys);
 
@@ -264,7 +268,8 @@ impl Run {
         let user = self.user(owner);
         let last = user.lists.last();
         let first_key = ByteString(vec![self.erasures(owner); 32]);
-        let members = user.devices.iter().filter(|(id, _)| members >> (id.0 - 1) & 1 == 1);
+        let members = (1..=DEVICES).filter(|number| members >> (number - 1) & 1 == 1);
+        let members = members.filter_map(|number| user.devices.get(&device_id(number)));
 
         let mut next = DeviceList {
             signed: key::DeviceList {
@@ -275,7 +280,7 @@ impl Run {
             seq: Seq(last.map_or(0, |list| list.seq.0) + 1),
             prev_hash: last.map_or([0; 32], |list| list.hash),
             hash,
-            devices: members.map(|(_, device)| device.keys.clone()).collect(),
+            devices: members.map(|device| device.keys.clone()).collect(),
         };
         // Devices that use tokens have no authentication key, so no list can have them.
         next.devices.retain(|keys| !keys.authentication_key.0.is_empty());

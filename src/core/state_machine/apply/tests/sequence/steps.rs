@@ -389,7 +389,7 @@ fn sender() -> impl Strategy<Value = Sender> {
     let token = prop_oneof![
         3 => Just(Token::User), 4 => Just(Token::AccountKeyReset), 3 => Just(Token::Operator),
         3 => Just(Token::Missing), 1 => Just(Token::Backend),
-        2 => (1..=DEVICES).prop_map(|id| Token::Device(DeviceId(id))),
+        2 => (1..=DEVICES).prop_map(|id| Token::Device(device_id(id))),
     ];
     (signer, token, weighted(0.6), weighted(0.1)).prop_map(
         |(signer, token, signs_first, is_contrary)| Sender {

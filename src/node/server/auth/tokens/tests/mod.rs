@@ -106,13 +106,14 @@ async fn a_user_and_a_device_are_found_under_any_name_as_text_or_number() {
         for value in [json!(42), json!("42"), json!(["42"])] {
             let identity = world.read(&place(&value)).await.unwrap();
             assert!(identity.is_of(&"42".parse().unwrap()), "{name}: {value}");
-            assert_eq!(identity.device, Some(DeviceId(42)), "{name}: {value}");
+            assert_eq!(identity.device, "42".parse().ok(), "{name}: {value}");
         }
     }
     let world = World::new().await;
-    for device in
-        [json!({"os": "android"}), json!("phone"), json!([1, 2]), json!(-1), json!(1_u64 << 32)]
-    {
+    let phone = world.read(&json!({"device": "phone"})).await.unwrap();
+    assert_eq!(phone.device.unwrap().name(), Some("phone"));
+
+    for device in [json!({"os": "android"}), json!("x".repeat(65)), json!([1, 2]), json!(-1)] {
         assert_eq!(
             world.read(&json!({ "device": device })).await.unwrap().device,
             None,

@@ -56,7 +56,7 @@ async fn auth0_has_permissions_and_claims_named_by_urls() {
     });
     let world = configured_for("Auth0").await;
     check(&world, &claims, "auth0|6553da60a54af58e29493993", &support, &erase).await;
-    assert_eq!(world.read(&claims).await.unwrap().device.map(|device| device.0), Some(2));
+    assert_eq!(world.read(&claims).await.unwrap().device, "2".parse().ok());
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
+use oncekey_api::backend_key::{ListedKey, Right};
 use oncekey_api::path;
 use oncekey_server::config::auth::{Auth, ClaimNames, DeviceAuth, KeySource, Tokens};
 use oncekey_x3dh::keys::AuthenticationKeyPair;
@@ -18,6 +19,11 @@ use super::{Device, Request, device::now};
 
 /// Every node of these tests accepts this key.
 pub(crate) const BACKEND_KEY: &str = "oncekey_backend_for_tests";
+
+/// The entry of a key in `auth.backend_keys`.
+pub(crate) fn listed(backend_key: &str, rights: &[Right]) -> ListedKey {
+    ListedKey { hash: hash_of(backend_key), rights: rights.iter().copied().collect() }
+}
 
 pub(crate) fn hash_of(backend_key: &str) -> [u8; 32] {
     Sha256::digest(backend_key).into()

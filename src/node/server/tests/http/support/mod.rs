@@ -5,10 +5,11 @@ pub(crate) mod credentials;
 pub(crate) mod device;
 pub(crate) mod http;
 pub(crate) mod libsignal;
+pub(crate) mod opaque;
 
 use std::{net::SocketAddr, time::Duration};
 
-use oncekey_api::Code;
+use oncekey_api::{Code, backend_key::Right};
 use oncekey_raft::Node;
 use oncekey_server::{Config, Overrides, RunError, Server};
 use serde_json::Value;
@@ -48,7 +49,7 @@ pub(crate) fn config(disk: &TempDir) -> Config {
         .set("auth.mode", "open");
     let mut config = Config::from_sources(None, [], &overrides).unwrap();
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    config.backend_keys = vec![credentials::hash_of(credentials::BACKEND_KEY)];
+    config.backend_keys = vec![credentials::listed(credentials::BACKEND_KEY, &Right::DEFAULT)];
     config.public = any_port;
     config.admin = any_port;
     config.node.peer_listen = any_port;
