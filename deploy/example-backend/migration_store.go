@@ -1,21 +1,38 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
+	"errors"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/lib/pq"
 )
 
-// Migration is the Store while users move. It serves each user from the Table or from Oncekey.
-//
-// For a user in Oncekey, the table keeps a copy of all but the one-time prekeys, which is the way
-// back. A write goes to the copy first, and succeeds only when Oncekey has it too.
+// Migration is the Store until the tables are dropped. New one-time prekeys go to Oncekey, a fetch
+// empties the table first, and a count is the sum. All else stays in the table, which is the way back.
 type Migration struct {
 	db      *sql.DB
 	oncekey Oncekey
+}
+
+// Rollout is the row of the table rollout, which switches all instances at once.
+type Rollout struct {
+	Cluster    int
+	IsFinished bool
+}
+
+func (r Rollout) usesOncekey() bool {
+	return r.Cluster > 0
+}
+
+func (m Migration) rollout(ctx context.Context) (rollout Rollout, err error) {
+	row := m.db.QueryRowContext(ctx, `SELECT cluster, is_finished FROM rollout`)
+	err = row.Scan(&rollout.Cluster, &rollout.IsFinished)
+	return rollout, err
 }
 
 func (m Migration) Publish(ctx context.Context, device Address, keys Keys, _ time.Time) error {
@@ -26,69 +43,120 @@ func (m Migration) Publish(ctx context.Context, device Address, keys Keys, _ tim
 		if keys.Kyber, err = keepUnseen(ctx, table, user, keys.Kyber); err != nil {
 			return err
 		}
-		err = table.SaveDevice(ctx, device, keys)
-		if user.InOncekey {
-			return ignoreNotFound(err) // An instance without the migration may have registered it.
+		if user.IsFinished {
+			return nil
 		}
-		if err != nil {
+		if err := table.SaveDevice(ctx, device, keys); err != nil {
 			return err
 		}
-		if err := table.ReplacePool(ctx, device, Curve, keys.Curve); err != nil {
-			return err
+
+		// As in Signal, new prekeys replace the waiting ones of their kind, wherever they go.
+		for kind, prekeys := range map[Kind][]Prekey{Curve: keys.Curve, Kyber: keys.Kyber} {
+			if len(prekeys) == 0 {
+				continue
+			}
+			if user.usesOncekey() {
+				prekeys = []Prekey{}
+			}
+			if err := table.ReplacePool(ctx, device, kind, prekeys); err != nil {
+				return err
+			}
 		}
-		return table.ReplacePool(ctx, device, Kyber, keys.Kyber)
+		return nil
 	})
-	if err != nil || !user.InOncekey {
+	if err != nil || !user.usesOncekey() {
+		return err
+	}
+
+	// Oncekey learns of an existing device with its first upload.
+	err = m.oncekey.Publish(ctx, device, keys, user.LockedAt)
+	if !errors.Is(err, errNotFound) || user.IsFinished {
+		return err
+	}
+	if err := m.copyDevices(ctx, device.User, []uint32{device.DeviceID}); err != nil {
 		return err
 	}
 	return m.oncekey.Publish(ctx, device, keys, user.LockedAt)
 }
 
+func (m Migration) Fetch(ctx context.Context, sender Address, user string, devices []uint32) ([]Bundle, error) {
+	rollout, err := m.rollout(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if rollout.IsFinished {
+		return m.oncekey.Fetch(ctx, sender, user, devices)
+	}
+
+	bundles, err := Table{m.db}.Fetch(ctx, user, devices)
+	if err != nil || !rollout.usesOncekey() || !slices.ContainsFunc(bundles, lacksPrekey) {
+		return bundles, err
+	}
+
+	// This wastes no key, because each pool is empty in one of the two stores.
+	others, err := m.oncekey.Fetch(ctx, sender, user, devices)
+	if ignoreNotFound(err) != nil {
+		slog.Warn("a sender gets only the table's prekeys", "error", err)
+	}
+	for _, bundle := range bundles {
+		for _, other := range others {
+			fillPools(bundle, other)
+		}
+	}
+	return bundles, nil
+}
+
+func lacksPrekey(bundle Bundle) bool {
+	return slices.ContainsFunc(bundle.Pools, func(pool Pool) bool { return pool.Prekey == nil })
+}
+
+// fillPools gives bundle the one-time prekeys that it lacks, if other is of the same installation.
+func fillPools(bundle, other Bundle) {
+	isSameKey := bytes.Equal(bundle.IdentityKey.Key, other.IdentityKey.Key)
+	if bundle.ID != other.ID || bundle.RegistrationID != other.RegistrationID || !isSameKey {
+		return
+	}
+	for i, pool := range bundle.Pools {
+		if taken := other.Pools.Of(pool.Kind); pool.Prekey == nil {
+			bundle.Pools[i].Prekey, bundle.Pools[i].Count = taken.Prekey, taken.Count
+		}
+	}
+}
+
+func (m Migration) Count(ctx context.Context, device Address) (Inventory, error) {
+	rollout, err := m.rollout(ctx)
+	if err != nil {
+		return Inventory{}, err
+	}
+	if rollout.IsFinished {
+		return m.oncekey.Count(ctx, device)
+	}
+
+	inventory, err := Table{m.db}.Count(ctx, device)
+	if err != nil || !rollout.usesOncekey() {
+		return inventory, err
+	}
+	others, err := m.oncekey.Count(ctx, device)
+	for i, pool := range inventory.Pools {
+		inventory.Pools[i].Count += others.Pools.Of(pool.Kind).Count
+	}
+	return inventory, ignoreNotFound(err)
+}
+
 func (m Migration) Remove(ctx context.Context, device Address, _ time.Time) error {
 	user, err := m.withUser(ctx, device.User, func(table Table, _ LockedUser) error {
-		if err := table.Remove(ctx, device); err != nil {
-			return err
-		}
-		_, err := table.db.ExecContext(ctx, `INSERT INTO removals VALUES ($1, $2) ON CONFLICT DO NOTHING`,
-			device.User, device.DeviceID)
-		return err
+		return table.Remove(ctx, device)
 	})
-	if err != nil || !user.InOncekey {
+	if err != nil || !user.usesOncekey() {
 		return err
 	}
 	return m.oncekey.Remove(ctx, device, user.LockedAt)
 }
 
-func (m Migration) Count(ctx context.Context, device Address) (Inventory, error) {
-	inOncekey, err := m.isInOncekey(ctx, device.User)
-	if err != nil {
-		return Inventory{}, err
-	}
-	if inOncekey {
-		return m.oncekey.Count(ctx, device)
-	}
-	return Table{m.db}.Count(ctx, device)
-}
-
-func (m Migration) Fetch(ctx context.Context, sender Address, user string, devices []uint32) ([]Bundle, error) {
-	inOncekey, err := m.isInOncekey(ctx, user)
-	if err != nil {
-		return nil, err
-	}
-	if inOncekey {
-		bundles, err := m.oncekey.Fetch(ctx, sender, user, devices)
-		if err == nil || !isRetryable(err) {
-			return bundles, err
-		}
-		slog.Warn("a sender gets the table's copy, which has no one-time prekeys", "error", err)
-	}
-	return Table{m.db}.Fetch(ctx, user, devices)
-}
-
 // Devices lists those of both stores, because a write that failed may have reached only one.
 func (m Migration) Devices(ctx context.Context, user string) (devices []Device, err error) {
-	inOncekey, err := m.isInOncekey(ctx, user)
-	if inOncekey {
+	rollout, err := m.rollout(ctx)
+	if rollout.usesOncekey() {
 		devices, err = m.oncekey.Devices(ctx, user)
 	}
 	if err != nil {
@@ -101,50 +169,60 @@ func (m Migration) Devices(ctx context.Context, user string) (devices []Device, 
 	return devices, err
 }
 
-// isInOncekey may be outdated when it returns. That is harmless, because no prekey is in both stores.
-func (m Migration) isInOncekey(ctx context.Context, user string) (inOncekey bool, err error) {
-	err = m.db.QueryRowContext(ctx, `
-		SELECT coalesce((SELECT in_oncekey FROM users WHERE user_id = $1), bucket($1) < percent) FROM rollout`,
-		user).Scan(&inOncekey)
-	return inOncekey, err
+// copyDevices gives Oncekey the given devices of a user, or all if devices is nil, without their
+// one-time prekeys. It holds the lock, so that no rotation of a signed prekey comes in between.
+func (m Migration) copyDevices(ctx context.Context, id string, devices []uint32) error {
+	_, err := m.withUser(ctx, id, func(table Table, user LockedUser) error {
+		rows, err := table.Devices(ctx, id)
+		if err != nil || user.IsFinished {
+			return err
+		}
+		for _, row := range rows {
+			if devices != nil && !slices.Contains(devices, row.ID) {
+				continue
+			}
+			installation := Installation{row.IdentityKey.Key, row.RegistrationID}
+			keys := Keys{Installation: installation, SignedPrekey: row.SignedPrekey, LastResort: row.LastResort}
+
+			// If Oncekey has another installation, a registration has failed, and the app repeats it.
+			if err := m.oncekey.Publish(ctx, Address{id, row.ID}, keys, user.LockedAt); ignoreNotFound(err) != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return err
 }
 
 type LockedUser struct {
-	ID        string
-	InOncekey bool
+	ID string
+	Rollout
 	// As the time of a write, this gives Oncekey the same order of writes as the table, as far as
 	// the clocks of the instances agree.
 	LockedAt time.Time
 }
 
 // withUser runs change in a transaction that locks the user's row, and commits it. The lock orders
-// the writes and moves of one user across all instances of the backend.
+// the writes of one user across all instances of the backend.
 //
-// Never send a one-time prekey to Oncekey from change: a rollback would leave it in both stores.
+// Never send a one-time prekey to Oncekey from change: a rollback would forget that it went there.
 func (m Migration) withUser(ctx context.Context, id string, change func(Table, LockedUser) error) (LockedUser, error) {
-	// A change of the percentage waits for the shared lock, so the move that follows it sees every
-	// new user who was placed by the old percentage.
-	_, err := m.db.ExecContext(ctx, `
-		INSERT INTO users (user_id, in_oncekey)
-		SELECT $1, bucket($1) < percent FROM rollout
-		WHERE NOT EXISTS (SELECT FROM users WHERE user_id = $1) FOR SHARE
-		ON CONFLICT DO NOTHING`, id)
-	if err != nil {
-		return LockedUser{}, err
-	}
-
 	tx, err := m.db.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
 	if err != nil {
 		return LockedUser{}, err
 	}
 	defer tx.Rollback()
 
-	user := LockedUser{ID: id}
-	row := tx.QueryRowContext(ctx, `SELECT in_oncekey FROM users WHERE user_id = $1 FOR UPDATE`, id)
-	if err := row.Scan(&user.InOncekey); err != nil {
+	_, err = tx.ExecContext(ctx, `INSERT INTO users VALUES ($1) ON CONFLICT (user_id) DO UPDATE SET user_id = $1`, id)
+	if err != nil {
 		return LockedUser{}, err
 	}
-	user.LockedAt = time.Now()
+
+	user := LockedUser{ID: id, LockedAt: time.Now()}
+	row := tx.QueryRowContext(ctx, `SELECT cluster, is_finished FROM rollout`)
+	if err := row.Scan(&user.Cluster, &user.IsFinished); err != nil {
+		return LockedUser{}, err
+	}
 	if err := change(Table{tx}, user); err != nil {
 		return LockedUser{}, err
 	}
@@ -152,8 +230,8 @@ func (m Migration) withUser(ctx context.Context, id string, change func(Table, L
 }
 
 // keepUnseen records the hashes of prekeys, and leaves out those that were uploaded before. An app
-// may repeat an upload after a move, and neither store knows what the other has handed out.
-// A key that has only gone to Oncekey may go there again, because Oncekey skips what it knows.
+// may repeat an upload after a switch, and neither store knows what the other has handed out.
+// A key may go to the same cluster again, because Oncekey skips what it knows.
 func keepUnseen(ctx context.Context, table Table, user LockedUser, prekeys []Prekey) ([]Prekey, error) {
 	var keys pq.ByteaArray
 	for _, prekey := range prekeys {
@@ -165,11 +243,11 @@ func keepUnseen(ctx context.Context, table Table, user LockedUser, prekeys []Pre
 			FROM unnest($2::bytea[]) WITH ORDINALITY AS key GROUP BY hash
 		), unseen AS (
 			INSERT INTO seen_prekeys AS seen SELECT $1, hash, $3 FROM uploaded
-			ON CONFLICT (user_id, hash) DO UPDATE SET to_oncekey = true WHERE seen.to_oncekey AND $3
+			ON CONFLICT (user_id, hash) DO UPDATE SET cluster = $3 WHERE seen.cluster = $3 AND $3 > 0
 			RETURNING hash
 		)
 		SELECT index FROM uploaded JOIN unseen USING (hash) ORDER BY index`,
-		user.ID, keys, user.InOncekey)
+		user.ID, keys, user.Cluster)
 
 	var unseen []Prekey
 	for _, index := range indexes {

@@ -78,11 +78,7 @@ func (t Table) SaveDevice(ctx context.Context, device Address, keys Keys) error 
 	return err
 }
 
-// ReplacePool leaves the pool as it is if there are no new prekeys.
 func (t Table) ReplacePool(ctx context.Context, device Address, kind Kind, prekeys []Prekey) error {
-	if len(prekeys) == 0 {
-		return nil
-	}
 	encoded, err := json.Marshal(prekeys)
 	if err != nil {
 		return err
@@ -131,7 +127,7 @@ func (t Table) Fetch(ctx context.Context, user string, devices []uint32) ([]Bund
 	return bundles, nil
 }
 
-// take reads and deletes in one statement, so a row goes either to one sender or to a move.
+// take reads and deletes in one statement, so a row goes to only one sender.
 // The join finds nothing if the app was reinstalled after the device was read.
 func (t Table) take(ctx context.Context, user string, device Device, pool *Pool) error {
 	err := t.db.QueryRowContext(ctx, `

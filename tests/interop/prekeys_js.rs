@@ -16,12 +16,7 @@ use oncekey_harness::{
 use oncekey_types::DeviceId;
 use tokio::time::timeout;
 
-use crate::support::{
-    LIMIT, file,
-    node::{Project, Script},
-    program::succeeds,
-    volumes,
-};
+use crate::support::{LIMIT, file, node::Project, program::succeeds, script::Script, volumes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Node.js, libsignal and ts-mls"]
@@ -90,7 +85,7 @@ async fn the_package_gets_past_partitions_proxies_and_slow_networks() -> Result<
 
 /// A token of `user` that is enough for the `device`.
 fn token(cluster: &Cluster, user: &str, device: u32) -> Result<String> {
-    let claims = Claims { device: Some(DeviceId(device)), ..Claims::new(user) };
+    let claims = Claims { device: Some(DeviceId(device).into()), ..Claims::new(user) };
     Ok(cluster.issuer().context("an issuer")?.token(&claims))
 }
 

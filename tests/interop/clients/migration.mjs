@@ -1,5 +1,5 @@
 // Runs the example of docs/backend: two instances of the backend, apps that talk and sign up all the
-// time, and an operator whose moves are killed. In the end the backend runs without PostgreSQL.
+// time, and an operator who switches to Oncekey and back. In the end the backend runs without PostgreSQL.
 // A proxy in front of each node holds chosen requests, so that a kill hits an exact point without a
 // hook in the backend.
 
@@ -163,31 +163,6 @@ async function sql(query) {
 
 const countRows = async (rows) => Number(await sql(`SELECT count(*) FROM ${rows}`));
 
-// Kills `command` while it waits for the rows of `app` in `table`.
-async function killAtRows(command, table, app) {
-  const locker = start("psql -XqAt");
-  locker.stdin.write(`BEGIN; SELECT pg_backend_pid() FROM ${table} WHERE user_id = '${app.aci.user}' FOR UPDATE;\n`);
-  const [lines] = await once(locker.stdout, "data");
-  const blocked = `pg_stat_activity WHERE ${parseInt(lines)} = ANY (pg_blocking_pids(pid))`;
-
-  const mover = start(command);
-  await until("the move to wait for the rows", () => countRows(blocked));
-  await kill(mover);
-  await kill(locker);
-  await until("the rows to be unlocked", async () => (await countRows(blocked)) === 0);
-}
-
-// Kills a move and both instances while a publish is in the network. Returns the function that
-// delivers it.
-async function killAtPublish(app, matches) {
-  const held = holdPublish(app, matches);
-  const mover = start("./backend move 100");
-  const deliverLate = await Promise.race([held, mover.exited]);
-  await kill(mover);
-  await restartInstances();
-  return deliverLate;
-}
-
 // The crowd, which talks until the last steps.
 
 // Notes the periods in which a check of the crowd does not apply.
@@ -209,17 +184,17 @@ class Periods {
   }
 }
 
-const moves = new Periods();
+const switches = new Periods();
 const outages = new Periods();
 const crowd = [];
 let rounds = 0;
 let isTalking = true;
 
 // Every message must arrive. Other requests may fail only while Oncekey does, and a sender may go
-// without one-time prekeys only then, or during a move.
+// without one-time prekeys only then, or during a switch that drops their keys.
 async function talk() {
   for (; isTalking; rounds++) {
-    const [sawMove, sawOutage] = [moves.watch(), outages.watch()];
+    const [sawSwitch, sawOutage] = [switches.watch(), outages.watch()];
     const user = pick(crowd);
     try {
       for (const app of apps.appsOf(user)) await (rounds % 7 === 0 ? rotate(app) : app.sync());
@@ -230,13 +205,12 @@ async function talk() {
 
     const bundles = await write(user);
     const lacksPrekeys = bundles.some((bundle) => apps.oneTimePrekeys(bundle).length < 2);
-    assert(!lacksPrekeys || sawMove() || sawOutage(), `a sender to ${user} has got no one-time prekey`);
+    assert(!lacksPrekeys || sawSwitch() || sawOutage(), `a sender to ${user} has got no one-time prekey`);
     await sleep(100); // This paces the load.
   }
 }
 
-// The migration. A move takes the users in the order of their names. The crowd leaves the named
-// users alone.
+// The migration. The crowd leaves the named users alone.
 
 await run(`go mod edit -replace github.com/lib/pq=${driver}`);
 // With an empty cache the build is slow, and its progress shows the test that this script is alive.
@@ -246,160 +220,104 @@ await finish(build);
 await run("psql -v ON_ERROR_STOP=1 -f migration.sql");
 await Promise.all([0, 1].map(startInstance));
 
-async function nameWith(prefix, condition) {
-  return sql(`SELECT name FROM generate_series(1, 9999) n, concat('${prefix}', n) name WHERE ${condition} LIMIT 1`);
-}
-
 const alice = await signUp("auth0|alicé 100%");
-const victims = await Promise.all(["bob", "carol", "dave", "erin", "frank", "grace"].map((user) => signUp(user)));
-const [bob, carol, dave, erin, frank, grace] = victims;
-const pioneer = await signUp(await nameWith("pioneer", "bucket(name) = 0"));
-const busy = await signUp(await nameWith("busy", "bucket(name) = 0"));
+const named = await Promise.all(["bob", "carol", "dave", "erin", "frank", "grace"].map((user) => signUp(user)));
+const [bob, carol, dave, erin, frank, grace] = named;
+const busy = await signUp("busy");
 await link(busy);
 crowd.push(busy.aci.user);
 const talking = talk();
 
-const move = (percent, expectedCode) => moves.during(() => run(`./backend move ${percent}`, expectedCode));
 const repeatLastRefill = (app) => app.request("PUT", "/v2/keys", app.refills.at(-1));
+const countsOf = (app) => app.request("GET", "/v2/keys");
+const switchTo = (cluster) => run(`psql -c 'UPDATE rollout SET cluster = ${cluster}'`);
 
-async function expectRollout(percent) {
-  assert.equal(await countRows(`users WHERE in_oncekey <> (bucket(user_id) < ${percent})`), 0);
-  assert.equal(await countRows("prekeys JOIN users USING (user_id) WHERE in_oncekey"), 0);
-  return `${await countRows("users WHERE in_oncekey")} of ${await countRows("users")} users are in Oncekey`;
-}
-
-// Each victim begins with 100 prekeys of each kind in the table.
-async function moveAllWithKills() {
-  // The move is killed before and after Oncekey gets step 1, within step 2, and before and after
-  // Oncekey gets step 3.
-  const tablet = await link(alice, 3);
-  const lateTablet = await killAtPublish(tablet);
-  await unlink(alice, tablet);
-  const lateRegistration = await killAtPublish(bob);
+await step("new uploads go to Oncekey, and the table's keys stay where they are", async () => {
   await writeWithPrekeys("bob");
-  await killAtPublish(carol).then((deliverNow) => deliverNow());
-  await writeWithPrekeys("carol");
-  await rotate(carol);
-  await killAtRows("./backend move 100", "prekeys", dave);
-  await writeWithPrekeys("dave");
-  const latePrekeys = await killAtPublish(erin, hasPrekeys);
-  await writeWithoutPrekeys("erin");
-  await killAtPublish(frank, hasPrekeys).then((deliverNow) => deliverNow());
-  await writeWithPrekeys("frank");
+  assert.match(await run("./backend finish", 1), /still go to the table/);
+  await switchTo(1);
 
-  // Bob's late registration asks to empty his pools, which would drop the keys that came after it.
-  await lateTablet(409);
-  await lateRegistration(409);
-  await latePrekeys();
-  await writeWithPrekeys("erin");
-  await write(alice.aci.user);
+  // The app repeats an upload that went to the table, which has handed out some of its keys.
+  await repeatLastRefill(bob);
+  await expectCount(bob, 99);
+  await writeWithPrekeys("bob");
 
-  // The leader dies during a publish. The reply is lost too, so the move retries.
+  // Now each store has one of its pools.
+  await bob.request("PUT", "/v2/keys", { preKeys: bob.aci.newPreKeys() });
+  await writeWithPrekeys("bob");
+  assert.deepEqual(await countsOf(bob), { count: 99, pqCount: 97 });
+  assert.equal(await sql("SELECT DISTINCT kind FROM prekeys WHERE user_id = 'bob'"), "ml-kem-1024");
+  assert(await bob.checkKeys());
+  assert(!(await oncekeyHas(carol)));
+});
+
+await step("a leader dies during an upload, and a fetch loses its reply", async () => {
   const held = holdPublish(grace, hasPrekeys);
-  const moving = move(100);
+  const refilling = grace.sync({ force: true });
   const deliverNow = await held;
   await outages.during(async () => {
     await ask("kill the leader of", "grace");
     await deliverNow();
-    await moving;
+    await refilling;
     await ask("start all nodes");
   });
+
   staleFetchOf = "grace";
   await writeWithPrekeys("grace");
-
-  // The apps repeat uploads, some of whose prekeys were handed out.
-  for (const app of victims) {
-    await repeatLastRefill(app);
-    await expectCount(app, 99);
-    await writeWithPrekeys(app.aci.user);
-    assert(await app.checkKeys());
-  }
-  return expectRollout(100);
-}
-
-await step("one percent moves", async () => {
-  await writeWithPrekeys(pioneer.aci.user);
-  await move(1);
-  await expectCount(pioneer, 99);
-  await writeWithPrekeys(pioneer.aci.user);
-  assert(await oncekeyHas(pioneer));
-  assert(!(await oncekeyHas(bob)));
-  return expectRollout(1);
+  await repeatLastRefill(grace);
+  await expectCount(grace, 99);
 });
 
-await step("all move, with six kills of the backend and one of a leader", () => moves.during(moveAllWithKills));
+await step("Signal's endpoints work with both stores", async () => {
+  await runEndpoints("kim", "pni:kim");
+});
 
-await step("Oncekey is down, and all move back, with a kill", async () => {
-  const tablet = await link(alice);
-  await bob.sync({ force: true });
-  await writeWithPrekeys("bob");
+await step("Oncekey is down, and the backend goes back to the table", async () => {
+  await dave.sync({ force: true });
+  await writeWithPrekeys("dave");
 
   await outages.during(async () => {
     await ask("kill all nodes");
-    const fails = (request) => assert.rejects(request, { status: 503 });
-    await Promise.all([writeWithoutPrekeys("bob"), fails(bob.sync()), fails(alice.unlink(tablet.device))]);
-
-    await killAtRows("./backend move 0", "users", dave);
-    assert((await countRows("users WHERE in_oncekey")) > 0);
-    await move(0);
-    await unlink(alice, tablet);
-    assert(await bob.checkKeys());
-
-    // A move that cannot reach Oncekey costs no prekey.
-    await alice.sync();
-    assert.match(await move(100, 1), /stopped after 0 users/);
-    await move(0);
-    await expectCount(alice, 100);
-    await ask("start all nodes");
+    await Promise.all([writeWithoutPrekeys("dave"), writeWithPrekeys("carol"), assert.rejects(dave.sync(), { status: 503 })]);
+    await switchTo(0);
   });
-  assert(await oncekeyHas(tablet), "the next move must find a device to remove");
 
-  // The apps repeat uploads that went to Oncekey. Later they delete the keys that still wait there.
-  for (const app of victims) {
-    await repeatLastRefill(app);
-    await writeWithoutPrekeys(app.aci.user);
-    for (const keys of ["preKeys", "kyberPreKeys", "signedPreKeys", "lastResorts"]) app.aci[keys].clear();
-    await rotate(app);
-  }
-  return expectRollout(0);
+  // The app repeats an upload that went to Oncekey.
+  await repeatLastRefill(dave);
+  await writeWithoutPrekeys("dave");
+  await dave.sync();
+  await writeWithPrekeys("dave");
 });
 
-await step("all move again, with the same kills", () => moves.during(moveAllWithKills));
-
-await step("Signal's endpoints work for an account that has moved with one of its identities", async () => {
-  await move(50);
-  const aci = await nameWith("moved", "bucket(name) < 50");
-  const pni = await nameWith("pni:", "bucket(name) >= 50 AND bucket(name || ' changed') >= 50");
-  await runEndpoints(aci, pni);
-  return expectRollout(50);
+await step("the backend switches to a new cluster", async () => {
+  await ask("start a new cluster");
+  await switchTo(2);
+  await repeatLastRefill(grace);
+  await writeWithoutPrekeys("grace");
+  await grace.sync();
+  await writeWithPrekeys("grace");
 });
 
-await step("a move back overtakes a move, and a user with a damaged key stays behind", async () => {
-  const user = await nameWith("damaged", "bucket(name) >= 50");
-  const app = await signUp(user);
-  await moves.during(async () => {
-    const held = holdPublish(app);
-    const overtaken = move(100);
-    const deliverNow = await held;
-    await move(50);
-    await deliverNow();
-    await overtaken;
-  });
-  await expectRollout(50);
+await step("the copy of the devices is killed, and then meets a damaged key", async () => {
+  const tablet = await link(alice, 3);
+  const held = holdPublish(tablet);
+  const copying = start("./backend finish");
+  const deliverLate = await held;
+  await kill(copying);
+  await unlink(alice, tablet);
+  await deliverLate(409);
 
-  await sql(`UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = '${user}'`);
-  assert.match(await move(100, 1), /"damaged\d+": the user stays .* invalid_signature \/signed_prekey/);
-  assert.equal(await countRows("users WHERE NOT in_oncekey"), 1);
-  assert.match(await run("./backend finish", 1), /not all users have moved/);
-  await rotate(app);
-  await move(100);
-  await expectCount(app, 100);
-  return expectRollout(100);
+  await sql("UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = 'erin'");
+  assert.match(await run("./backend finish", 1), /"erin": .* invalid_signature \/signed_prekey/);
+  await writeWithPrekeys("carol");
+  await rotate(erin);
 });
 
 await step("the migration ends, and PostgreSQL stops", async () => {
-  await run("./backend finish");
-  assert.match(await run("./backend move 0", 1), /no_way_back_after_finish/);
+  await switches.during(() => run("./backend finish"));
+  assert.match(await run("psql -c 'UPDATE rollout SET cluster = 0'", 1), /no_way_back_after_finish/);
+  await writeWithoutPrekeys("carol");
+  for (const app of named) await app.sync();
   for (const command of ["rm migration*", "go mod tidy", "go build"]) await run(command);
 
   // During the deployment, an old instance serves a device that only a new one has seen.
@@ -413,7 +331,7 @@ await step("the migration ends, and PostgreSQL stops", async () => {
   await apps.expectUnknown("judy");
   await restartInstance(1);
 
-  await run("psql -c 'DROP TABLE prekeys, devices, seen_prekeys, removals, rollout, users; DROP FUNCTION bucket'");
+  await run("psql -c 'DROP TABLE prekeys, devices, seen_prekeys, rollout, users'");
   assert.equal(await countRows("pg_tables WHERE schemaname = 'public'"), 0);
   await ask("stop PostgreSQL");
   await assert.rejects(sql("SELECT"));

@@ -2,8 +2,10 @@
 
 pub(crate) mod browser;
 pub(crate) mod node;
+pub(crate) mod orders;
 pub(crate) mod postgres;
 pub(crate) mod provider;
+pub(crate) mod script;
 
 use std::{path::Path, process::Command};
 

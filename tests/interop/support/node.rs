@@ -4,19 +4,13 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Stdio,
 };
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
-    process::{Child, ChildStdin, ChildStdout, Command},
-    sync::OnceCell,
-    time::timeout,
-};
+use tokio::{process::Command, sync::OnceCell};
 
-use super::{LIMIT, file, installed};
+use super::{file, installed};
 
 /// A folder in which a program can import the package, and the libraries that `cargo xtask setup`
 /// has installed.
@@ -77,60 +71,4 @@ fn code_of(guide: &Path) -> Result<String> {
     let code: String = blocks.collect();
     ensure!(!code.is_empty(), "{} has no code", guide.display());
     Ok(code)
-}
-
-/// A running script of the folder `clients`. With `ask` of `support.mjs`, it has the test do things
-/// to the cluster.
-pub(crate) struct Script {
-    process: Child,
-    input: ChildStdin,
-    output: Lines<BufReader<ChildStdout>>,
-    _project: Project,
-}
-
-impl Script {
-    pub(crate) async fn start(name: &str, guide: &str, endpoints: &[String]) -> Result<Self> {
-        Self::start_from(&file(""), name, guide, endpoints).await
-    }
-
-    /// Like [`start`](Self::start), with the script as `repository` has it.
-    pub(crate) async fn start_from(
-        repository: &Path,
-        name: &str,
-        guide: &str,
-        endpoints: &[String],
-    ) -> Result<Self> {
-        let project = Project::new(guide).await?;
-        for name in [name, "support.mjs"] {
-            fs::copy(
-                repository.join("tests/interop/clients").join(name),
-                project.path().join(name),
-            )?;
-        }
-        let mut node = project.node(name, endpoints)?;
-        let mut process = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let input = process.stdin.take().context("a pipe")?;
-        let output = BufReader::new(process.stdout.take().context("a pipe")?).lines();
-        Ok(Self { process, input, output, _project: project })
-    }
-
-    /// The arguments of the script's next `ask`, or none when it has ended well.
-    #[expect(clippy::print_stdout, reason = "what a script says helps when it fails")]
-    pub(crate) async fn next_request(&mut self) -> Result<Option<Vec<String>>> {
-        while let Some(line) =
-            timeout(LIMIT, self.output.next_line()).await.context("the script is silent")??
-        {
-            match line.strip_prefix("ask ") {
-                Some(request) => return Ok(Some(serde_json::from_str(request)?)),
-                None => println!("{line}"),
-            }
-        }
-        let status = self.process.wait().await?;
-        ensure!(status.success(), "the script ended with {status}");
-        Ok(None)
-    }
-
-    pub(crate) async fn answer(&mut self, line: &str) -> Result<()> {
-        Ok(self.input.write_all(format!("{line}\n").as_bytes()).await?)
-    }
 }
