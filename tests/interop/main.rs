@@ -22,3 +22,4 @@ mod released;
 mod s3;
 mod status_page;
 mod support;
+mod synapse;

@@ -56,6 +56,8 @@ const PROGRAMS_OF_ALL: &[(&str, &str)] = &[
     ("promtool", "prometheus"),
     ("nginx", "nginx"),
     ("haproxy", "haproxy"),
+    // The workers of Synapse talk through it.
+    ("redis-server", "redis-server"),
     // These two build SQLite for WebAssembly.
     ("clang", "clang"),
     ("llvm-ar", "llvm"),

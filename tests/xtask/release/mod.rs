@@ -92,6 +92,7 @@ fn check_version() -> Result<()> {
     for (file, text) in [
         ("src/sdk/prekeys_js/package.json", format!(r#""version": "{VERSION}""#)),
         ("src/sdk/bindings/python/pyproject.toml", format!(r#"version = "{VERSION}""#)),
+        ("deploy/synapse/pyproject.toml", format!(r#"version = "{VERSION}""#)),
         ("deploy/helm/oncekey/Chart.yaml", format!("version: {VERSION}\nappVersion: {VERSION}")),
     ] {
         let has_version = fs::read_to_string(root().join(file))?.contains(&text);
