@@ -32,8 +32,8 @@ func runWithMigration(oncekey Oncekey, args []string) error {
 	return errors.New("usage: backend serve ADDRESS | devices | finish")
 }
 
-// finish copies all devices to Oncekey, which then serves alone. It can be killed at any point and
-// run again.
+// finish gives Oncekey all devices and the one-time prekeys that are left, and lets it serve alone.
+// It can be killed at any point and run again.
 func (m Migration) finish(ctx context.Context) error {
 	rollout, err := m.rollout(ctx)
 	if err != nil {
@@ -50,7 +50,10 @@ func (m Migration) finish(ctx context.Context) error {
 		if err = row.Scan(&id); err != nil {
 			break
 		}
-		if err = m.copyDevices(ctx, id, nil); concernsOneUser(err) {
+		if err = m.copyDevices(ctx, id, nil); err == nil {
+			err = m.movePrekeys(ctx, id)
+		}
+		if concernsOneUser(err) {
 			refused++
 			fmt.Printf("%q: %v\n", id, err)
 		} else if err != nil {
@@ -69,6 +72,47 @@ func (m Migration) finish(ctx context.Context) error {
 		return errors.New("rollout.cluster has changed meanwhile, so the table goes on serving")
 	}
 	return err
+}
+
+// movePrekeys publishes a user's one-time prekeys only after their deletion has been committed, and
+// never puts them back. So a failure can lose them, but cannot leave a key in both stores.
+func (m Migration) movePrekeys(ctx context.Context, id string) error {
+	uploads := map[Address]Keys{}
+	user, err := m.withUser(ctx, id, func(table Table, _ LockedUser) error {
+		rows, err := table.Devices(ctx, id)
+		if err != nil {
+			return err
+		}
+		for _, row := range rows {
+			device, keys := Address{id, row.ID}, Keys{Installation: Installation{row.IdentityKey.Key, row.RegistrationID}}
+			if keys.Curve, err = table.Drain(ctx, device, Curve); err != nil {
+				return err
+			}
+			if keys.Kyber, err = table.Drain(ctx, device, Kyber); err != nil {
+				return err
+			}
+			if len(keys.Curve)+len(keys.Kyber) > 0 {
+				uploads[device] = keys
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	var failures []error
+	for device, keys := range uploads {
+		err := m.oncekey.client.Do(ctx, publishCall(device, keys, user.LockedAt.UnixMilli()))
+
+		// If a write of the app has overtaken this one, the app is awake and refills.
+		var problem *Problem
+		isOvertaken := errors.As(err, &problem) && problem.Code == "stale_write"
+		if ignoreNotFound(err) != nil && !isOvertaken {
+			failures = append(failures, fmt.Errorf("device %d may have to refill: %w", device.DeviceID, err))
+		}
+	}
+	return errors.Join(failures...)
 }
 
 // concernsOneUser reports whether Oncekey works, but has refused the ids or keys in a request.

@@ -143,6 +143,13 @@ func (t Table) take(ctx context.Context, user string, device Device, pool *Pool)
 	return err
 }
 
+// Drain deletes and returns all of a device's one-time prekeys of one kind.
+func (t Table) Drain(ctx context.Context, device Address, kind Kind) ([]Prekey, error) {
+	return queryAll(ctx, t.db, oneColumn[Prekey], `
+		DELETE FROM prekeys WHERE (user_id, device_id, kind) = ($1, $2, $3) RETURNING prekey`,
+		device.User, device.DeviceID, kind)
+}
+
 // Remove also deletes the device's one-time prekeys.
 func (t Table) Remove(ctx context.Context, device Address) error {
 	_, err := t.db.ExecContext(ctx, `DELETE FROM devices WHERE user_id = $1 AND device_id = $2`,

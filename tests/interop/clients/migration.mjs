@@ -191,13 +191,16 @@ let rounds = 0;
 let isTalking = true;
 
 // Every message must arrive. Other requests may fail only while Oncekey does, and a sender may go
-// without one-time prekeys only then, or during a switch that drops their keys.
+// without one-time prekeys only then, or while their keys move.
 async function talk() {
   for (; isTalking; rounds++) {
     const [sawSwitch, sawOutage] = [switches.watch(), outages.watch()];
     const user = pick(crowd);
     try {
-      for (const app of apps.appsOf(user)) await (rounds % 7 === 0 ? rotate(app) : app.sync());
+      for (const app of apps.appsOf(user)) {
+        if (rounds % 7 === 0) await rotate(app);
+        await app.sync();
+      }
       if (rounds % 25 === 0) crowd.push((await signUp(`${pick("abcdefgh")}|zoë/${rounds}`)).aci.user);
     } catch (error) {
       if (!sawOutage() || error.status !== 503) throw error;
@@ -301,23 +304,29 @@ await step("the backend switches to a new cluster", async () => {
 await step("the copy of the devices is killed, and then meets a damaged key", async () => {
   const tablet = await link(alice, 3);
   const held = holdPublish(tablet);
-  const copying = start("./backend finish");
-  const deliverLate = await held;
-  await kill(copying);
+  const deliverLate = await switches.during(async () => {
+    const copying = start("./backend finish");
+    await held;
+    await kill(copying);
+    return held;
+  });
   await unlink(alice, tablet);
   await deliverLate(409);
 
   await sql("UPDATE devices SET signed_prekey['signature'] = last_resort['signature'] WHERE user_id = 'erin'");
-  assert.match(await run("./backend finish", 1), /"erin": .* invalid_signature \/signed_prekey/);
-  await writeWithPrekeys("carol");
+  const countsBefore = await countsOf(carol);
+  const output = await switches.during(() => run("./backend finish", 1));
+  assert.match(output, /"erin": .* invalid_signature \/signed_prekey/);
+  assert.equal(await countRows("prekeys WHERE user_id = 'carol'"), 0);
+  assert.deepEqual(await countsOf(carol), countsBefore);
+  for (const user of ["carol", "erin"]) await writeWithPrekeys(user);
   await rotate(erin);
 });
 
 await step("the migration ends, and PostgreSQL stops", async () => {
   await switches.during(() => run("./backend finish"));
   assert.match(await run("psql -c 'UPDATE rollout SET cluster = 0'", 1), /no_way_back_after_finish/);
-  await writeWithoutPrekeys("carol");
-  for (const app of named) await app.sync();
+  for (const user of ["carol", "erin"]) await writeWithPrekeys(user);
   for (const command of ["rm migration*", "go mod tidy", "go build"]) await run(command);
 
   // During the deployment, an old instance serves a device that only a new one has seen.
