@@ -284,9 +284,9 @@ async fn an_export_gives_a_new_cluster_the_same_devices_in_every_format() -> Res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn devices_keep_their_names_through_a_restore_an_export_and_an_import() -> Result<()> {
-    let start = || small().nodes(1).start();
+    let single = || oncekey_harness::builder().nodes(1);
     let (old, mut restored, imported) =
-        tokio::try_join!(start(), awaiting_restore(small().nodes(1)), start())?;
+        tokio::try_join!(single().start(), awaiting_restore(single()), single().start())?;
     for user in ["bob", "carol"] {
         for device in ["LAPTOP", "07", "7", "gone", "new%0Aline"] {
             Backend::of(&old, 1).publish(user, device, device, &[1]).await?.expect_success()?;

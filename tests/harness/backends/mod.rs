@@ -24,6 +24,7 @@ use oncekey_api::{
     bundle::{Fetch, Fetched},
     keys::{PublishKeys, Published},
     path,
+    user::{ReadOutcome, ReadUsers, Users},
 };
 use oncekey_client::internal::{Call, Credentials, Method};
 use oncekey_types::{AnyDeviceId, CallerId, DeviceId, PreKeyKind, TimestampMs, UserId};
@@ -146,7 +147,7 @@ impl Backend<'_> {
         if self.setup.retry_window == RetryWindow::Short {
             requests.retain(|request| !matches!(request, Request::Fetch));
         }
-        requests.push(Request::Count);
+        requests.push(if self.rng.random() { Request::Count } else { Request::Read });
         self.send_new(requests).await?;
         self.use_queue().await.context("with a late first attempt")?;
         pause(&mut self.rng).await;
@@ -296,7 +297,7 @@ impl Backend<'_> {
         let mut rng = StdRng::from_rng(&mut *self.network_rng.lock());
         let mut call = self.call(request, &mut rng)?;
         call.idempotency_key = Some(format!("{:032x}", rng.random::<u128>()).parse()?);
-        call.allows_stale = !request.is_write() && rng.random();
+        call.allows_stale = matches!(request, Request::Count | Request::Fetch) && rng.random();
         // An open node limits each name that a caller gives, while a backend's key has no limit.
         let caller = CallerId::new(format!("backend-{}", rng.random::<u64>()))?;
 
@@ -304,6 +305,9 @@ impl Backend<'_> {
         loop {
             let nodes = (self.setup.connect)(&caller, Bearer::Backend, &mut rng)?.unrecorded();
             match timeout(CALL_TIMEOUT, nodes.call::<Value>(&call)).await {
+                // The user's shard has no quorum.
+                Ok(Ok(answer))
+                    if answer.reply["results"][0]["problem"]["status"].as_u64() >= Some(500) => {}
                 Ok(Ok(answer)) if answer.reply["as_of"].is_null() => {
                     return self.parse(request, answer.reply);
                 }
@@ -328,6 +332,10 @@ impl Backend<'_> {
         let (method, path, body) = match request {
             Request::Publish { keys: body, .. } => (Method::Post, keys, serde_json::to_vec(body)?),
             Request::Count => (Method::Get, keys, Vec::new()),
+            Request::Read => {
+                let read = ReadUsers { users: vec![self.user.clone()], counts: true };
+                (Method::Post, path::USERS.to_owned(), serde_json::to_vec(&read)?)
+            }
             Request::Fetch => {
                 let fetch = Fetch {
                     devices: rng.random::<bool>().then(|| vec![self.device, UNKNOWN_DEVICE.into()]),
@@ -352,6 +360,16 @@ impl Backend<'_> {
                 Reply::Published
             }
             Request::Count => Reply::counted(from_value(body)?),
+            Request::Read => {
+                let Users { results } = from_value(body)?;
+                let [result] = &results[..] else { bail!("a read got {} users", results.len()) };
+                let device = match &result.outcome {
+                    ReadOutcome::Found(user) => user.devices.first(),
+                    ReadOutcome::Problem(problem) if problem.code == Code::UnknownUser => None,
+                    ReadOutcome::Problem(problem) => bail!("a read got {problem}"),
+                };
+                Reply::read(device.and_then(|device| device.pools.as_deref()))
+            }
             Request::Remove(_) => Reply::Removed,
             Request::Fetch => {
                 let Fetched { bundles, .. } = from_value(body)?;

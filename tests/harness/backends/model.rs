@@ -20,6 +20,8 @@ pub(super) enum Request {
         author: IdentityKey,
     },
     Count,
+    /// A read of many users, with their counts.
+    Read,
     Fetch,
     Remove(TimestampMs),
 }
@@ -35,7 +37,7 @@ impl Request {
         match &mut request {
             Self::Publish { keys, .. } => keys.time = time,
             Self::Remove(own) => *own = time,
-            Self::Count | Self::Fetch => {}
+            Self::Count | Self::Read | Self::Fetch => {}
         }
         request
     }
@@ -50,6 +52,7 @@ pub(super) enum Reply {
         signed_prekey: Option<u32>,
         pools: Levels,
     },
+    Read(Levels),
     /// The one-time prekeys, in the order of their kinds.
     Fetched(Vec<u32>),
     Removed,
@@ -93,6 +96,10 @@ impl Reply {
             signed_prekey: reply.signed_prekey_id.map(|id| id.0),
             pools: levels(&reply.pools),
         }
+    }
+
+    pub(super) fn read(pools: Option<&[PoolCount]>) -> Self {
+        pools.map_or_else(Self::refused, |pools| Self::Read(levels(pools)))
     }
 }
 
@@ -229,6 +236,7 @@ impl State {
                 signed_prekey: device.signed_prekey.id,
                 pools: device.levels(),
             },
+            Request::Read => Reply::Read(device.levels()),
             Request::Fetch => {
                 let pools = device.pools.values_mut();
                 let taken: Vec<_> = pools.filter_map(|pool| pool.take(preferred)).collect();
