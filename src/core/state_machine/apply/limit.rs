@@ -281,8 +281,12 @@ impl<S: StateRead> Machine<'_, S> {
 
     /// Returns when the user's bucket for device lists would be full again after paying for one
     /// more list, or `None` if the bucket is empty.
-    pub(super) fn lists_full_at(&self, account: &Account) -> Option<TimestampMs> {
-        let capacity_ms = LIST_REFILL_MS * u64::from(self.bounds.lists);
+    ///
+    /// A reset of the account key may overdraw the bucket by its capacity. Otherwise a thief of the
+    /// old key could hold the reset off by signing lists.
+    pub(super) fn lists_full_at(&self, account: &Account, is_reset: bool) -> Option<TimestampMs> {
+        let buckets = if is_reset && !self.is_first_version() { 2 } else { 1 };
+        let capacity_ms = buckets * LIST_REFILL_MS * u64::from(self.bounds.lists);
         take(account.lists_full_at, LIST_REFILL_MS, capacity_ms, self.now())
     }
 }

@@ -78,14 +78,17 @@ impl<S: StateRead> Machine<'_, S> {
         // A list with the stored `seq` is a retry. Only a new list counts against the rate limit
         // and is queued for the transparency log.
         if account.list != Some(list.seq) {
-            account.lists_full_at = self.lists_full_at(account).unwrap_or(account.lists_full_at);
+            let stored = self.stored_list(user, account)?;
+            let is_reset =
+                stored.is_some_and(|stored| stored.signed.account_key != list.signed.account_key);
+            let full_at = self.lists_full_at(account, is_reset);
+            account.lists_full_at = full_at.unwrap_or(account.lists_full_at);
 
             // A new list ends a pending reset: either it completes the reset, or it shows that the
             // old account key is not lost.
             account.account_key_reset = None;
 
-            let stored = self.stored_list(user, account)?;
-            if stored.is_some_and(|stored| stored.signed.account_key != list.signed.account_key) {
+            if is_reset {
                 account.resets = account.resets.saturating_add(1);
             }
             self.queue_for_tlog(user, account);
@@ -197,7 +200,7 @@ impl<S: StateRead> Machine<'_, S> {
             Some(stored) => (Seq(stored.seq.0.saturating_add(1)), stored.hash),
         };
 
-        if self.lists_full_at(account).is_none() {
+        if self.lists_full_at(account, key_change == AccountKeyChange::Approved).is_none() {
             return Err(Refusal::TooManyDeviceLists.into());
         }
 

@@ -191,6 +191,29 @@ fn the_next_list_of_the_account_key_ends_an_approval_to_reset_it() {
 }
 
 #[test]
+fn a_thief_who_uses_up_the_rate_of_lists_does_not_hold_off_a_reset() {
+    let mut shard = Shard::new();
+    shard.policy.account_key_reset_wait_ms = 0;
+    shard.register(1, &[]);
+    shard.register(3, &[]);
+    for seq in 1..=32 {
+        shard.apply(put_list(seq, &[1]));
+    }
+    let refused = Outcome::Refused(Refusal::TooManyDeviceLists);
+    assert_eq!(shard.apply(put_list(33, &[1])), refused);
+
+    let mut reset = |seq| {
+        let list = device_list(seq, &[3]);
+        let list = if seq % 2 == 1 { of_other_account(list) } else { list };
+        shard.apply(put_by(3, Token::AccountKeyReset, list))
+    };
+    for seq in 33..=64 {
+        assert!(matches!(reset(seq), Outcome::DeviceListPut { valid_from: None, .. }), "{seq}");
+    }
+    assert_eq!(reset(65), refused, "resets cannot fill the transparency log either");
+}
+
+#[test]
 fn a_listed_device_reclaims_its_id_and_an_unlisted_one_does_not() {
     let mut shard = Shard::new();
     shard.register(1, &[1]);
