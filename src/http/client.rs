@@ -154,6 +154,14 @@ impl dyn Transport {
         }
     }
 
+    /// Whether calls can carry a token. Otherwise the nodes probably authenticate nobody.
+    pub fn has_tokens(&self) -> bool {
+        match self.backend() {
+            Backend::Http(http) | Backend::EpochsOnly(http) => http.shared.config.tokens.is_some(),
+            Backend::InProcess(..) => true,
+        }
+    }
+
     /// Why the servers count as down, if they do.
     pub fn outage(&self) -> Option<CallError> {
         let Backend::Http(http) = self.backend() else { return None };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use oncekey_client::{Address, Delivered, Received, TrustEvent, Undelivered, Verification};
-use oncekey_types::TimestampMs;
+use oncekey_types::{Seq, TimestampMs};
 use oncekey_x3dh::keys::AccountPublic;
 
 use crate::packet::{Ciphertext, MessageId, Packet, SessionId};
@@ -31,13 +31,20 @@ pub(crate) struct Ledger {
     pub(crate) ciphertexts: BTreeMap<Vec<u8>, Vec<(Ciphertext, u32)>>,
     /// The session in which each message first went to each device.
     pub(crate) first_sessions: BTreeMap<(MessageId, Id), SessionId>,
-    /// The sessions that one of their devices has ended, or had when it was restored.
+    /// The first session that has begun with each one-time prekey of a device.
+    pub(crate) prekey_sessions: BTreeMap<(Id, u32), SessionId>,
+    /// The sessions that one of their devices has ended, or had when it was restored, and those
+    /// that share their one-time prekey with another.
     pub(crate) lost_sessions: BTreeSet<SessionId>,
     /// The sessions that an attacker has begun with a leaked identity key.
     pub(crate) forged_sessions: BTreeSet<SessionId>,
     /// The devices that may hold a message in the name of a user. They look that user up for the
     /// message's sake.
     pub(crate) held: BTreeSet<(Id, User)>,
+    /// The first receipt that the sender of each message has got from each user.
+    pub(crate) first_receipts: BTreeMap<(String, User), Receipt>,
+    /// When each user was last erased.
+    pub(crate) erasures: BTreeMap<User, TimestampMs>,
     /// The users whose device list the servers may have shown in an old version.
     pub(crate) rolled_back: BTreeSet<User>,
     /// The users who have reset their account key since the last backup of the cluster.
@@ -84,6 +91,14 @@ pub(crate) enum Cause {
     },
     /// The servers have lied about the user, or somebody has written in the user's name.
     Attack,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Receipt {
+    /// The device list that it names.
+    pub(crate) list: Seq,
+    /// The installations from this number on did not exist when it was posted.
+    pub(crate) first_later: Id,
 }
 
 /// A call of `block` or `unblock`. The default stands for a user who has made neither.
@@ -213,6 +228,8 @@ pub(crate) struct Posted {
     pub(crate) from: Id,
     /// The installation whose identity key opens it.
     pub(crate) to: Id,
+    /// How many installations there were when it was posted.
+    pub(crate) installs: usize,
     pub(crate) message: Option<String>,
     pub(crate) packet: Packet,
     pub(crate) bytes: Vec<u8>,

@@ -37,7 +37,7 @@ pub(crate) fn rng(seed: u64) -> StdRng {
 
 pub(crate) fn device_list() -> PinnedDeviceList {
     let add = ListChange::Add(Box::new(DEVICE.listed(NOW)));
-    let list = DEVICE.next_device_list(None, &add).expect("it is inside the limits");
+    let list = DEVICE.next_device_list(None, &add, NOW).expect("it is inside the limits");
     list.expect("the device has the account key")
 }
 

@@ -67,7 +67,9 @@ impl Publisher {
     }
 
     fn next_list(&mut self, change: &ListChange) -> Result<()> {
-        if let Some(next) = self.device.next_device_list(self.list.as_ref(), change)? {
+        if let Some(next) =
+            self.device.next_device_list(self.list.as_ref(), change, TimestampMs(EPOCH_MS))?
+        {
             self.list = Some(next);
         }
         Ok(())

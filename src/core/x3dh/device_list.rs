@@ -3,14 +3,14 @@
 //! ```text
 //! bytes = lp(user) ‖ u64 seq ‖ prev_hash[32] ‖ u16 count
 //!       ‖ count × (u32 device ‖ u8 kind ‖ lp(IK) ‖ lp(AK) ‖ u64 added_at)
-//!       ‖ appended
+//!       ‖ [u16 count ‖ count × (u32 device ‖ u8 kind ‖ IK[32] ‖ u64 left_at) ‖ appended]
 //! hash  = SHA-256(lp("Oncekey v1 devices") ‖ bytes)
 //! ```
 //!
-//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. `appended` is empty
-//! in the lists of this version. A later one may put fields there, which this one verifies, hashes
-//! and otherwise ignores. It does not copy them into a list that it signs, because it cannot vouch
-//! for them.
+//! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. The part in
+//! brackets names the devices that have *departed*, and version 0.1.0 leaves it out. A later
+//! version may put fields into `appended`, which this one verifies, hashes and otherwise ignores.
+//! It does not copy them into a list that it signs, because it cannot vouch for them.
 //!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the
@@ -36,6 +36,10 @@ use crate::{
 
 const LABEL_DEVICES: &str = "Oncekey v1 devices";
 
+/// The most devices that a list names as departed. A reset of the account key adds all devices of
+/// the previous list to those that have departed before.
+pub const DEPARTED_MAX: usize = 2 * limits::DEVICES_PER_USER_MAX;
+
 /// The zeros that a user's first list has in place of the hash of a previous one.
 pub const FIRST_PREV_HASH: DeviceListHash = DeviceListHash([0; 32]);
 
@@ -54,6 +58,25 @@ pub struct ListedDevice {
     pub authentication: AuthenticationPublic,
     /// When the user added it.
     pub added_at: UnixSeconds,
+}
+
+/// A device that its user no longer has. One that has logged out is also still among the list's
+/// [devices](DeviceList::devices), until the user removes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DepartedDevice {
+    /// Its device id, which another installation may have by now.
+    pub device: DeviceId,
+    /// Its identity key (IK).
+    pub identity: IdentityPublic,
+    /// When a list first named it as departed.
+    pub left_at: UnixSeconds,
+}
+
+impl DepartedDevice {
+    /// Whether this is the installation with that id and identity key.
+    pub fn is(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
+        self.device == device && self.identity == *identity
+    }
 }
 
 /// Why bytes, or a set of devices, are not a valid device list.
@@ -140,7 +163,8 @@ pub struct DeviceList {
     seq: Seq,
     prev_hash: DeviceListHash,
     devices: Vec<ListedDevice>,
-    /// The fields of a later version, which the signature and the hash cover.
+    /// All bytes after the devices, which the signature and the hash cover. They stay unparsed,
+    /// because servers of every release must accept the same lists.
     appended: Vec<u8>,
 }
 
@@ -160,6 +184,17 @@ impl DeviceList {
         devices.sort_by_key(|listed| listed.device);
         let user = Address::from_bytes(user.user(), DeviceId(0))?;
         Self { user, seq, prev_hash, devices, appended: Vec::new() }.checked()
+    }
+
+    /// Names these devices as departed, or the last [`DEPARTED_MAX`] of them.
+    #[must_use]
+    pub fn with_departed(self, departed: &[DepartedDevice]) -> Self {
+        let departed = &departed[departed.len().saturating_sub(DEPARTED_MAX)..];
+        let mut writer = Writer::default().u16(u16::try_from(departed.len()).unwrap_or(u16::MAX));
+        for DepartedDevice { device, identity, left_at } in departed {
+            writer = writer.u32(device.0).raw(&identity.to_tagged_bytes()).u64(left_at.0);
+        }
+        Self { appended: writer.finish(), ..self }
     }
 
     /// Parses a list and validates its keys.
@@ -223,6 +258,24 @@ impl DeviceList {
     /// The devices, in ascending order.
     pub fn devices(&self) -> &[ListedDevice] {
         &self.devices
+    }
+
+    /// Whether the list says which devices have departed, even if there are none.
+    pub fn has_departures(&self) -> bool {
+        !self.appended.is_empty()
+    }
+
+    /// The devices that the list names as departed. There are none if that part is missing or
+    /// malformed. Each call validates their keys.
+    pub fn departed(&self) -> Vec<DepartedDevice> {
+        let mut reader = Reader::new(&self.appended);
+        let count = usize::from(reader.u16().unwrap_or(0));
+        let next = |_| {
+            let device = DeviceId(reader.u32().ok()?);
+            let identity = IdentityPublic::from_tagged_bytes(reader.take(33).ok()?).ok()?;
+            Some(DepartedDevice { device, identity, left_at: UnixSeconds(reader.u64().ok()?) })
+        };
+        (0..count.min(DEPARTED_MAX)).map(next).collect::<Option<_>>().unwrap_or_default()
     }
 
     /// Signs the label and the bytes of the list with the user's account key.

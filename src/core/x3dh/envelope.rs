@@ -128,6 +128,15 @@ pub struct Unsealed {
     pub body: Zeroizing<Vec<u8>>,
 }
 
+/// The length of the shortest body that `from` seals in the same one of the [`SIZES`] as a body of
+/// `bytes`. Padding a body to this length makes two envelopes look alike, and tells its recipient
+/// no more than the size.
+pub fn shortest_body_like(from: &Address, bytes: usize) -> usize {
+    let overhead = OVERHEAD_BYTES + from.user().len();
+    let smaller = SIZES[..SIZES.len() - 1].iter().rfind(|size| **size < overhead + bytes);
+    smaller.map_or(0, |size| size + 1 - overhead)
+}
+
 /// Seals `body` for the device `to`, in the smallest of the [`SIZES`] that holds it.
 ///
 /// # Errors

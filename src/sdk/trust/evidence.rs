@@ -9,7 +9,6 @@ use oncekey_x3dh::keys::{AccountPublic, IdentityPublic};
 use crate::{
     claim::ServersClaim,
     events::{PendingReset, TrustEvent},
-    former::MessageDigest,
     log::Unconfirmed,
     lookup::Lookup,
     protocol::{
@@ -42,8 +41,8 @@ pub enum Evidence<'a> {
     // From the devices of the record's user.
     /// An envelope with this header has arrived.
     Header(Header<'a>),
-    /// The device says that it has logged out, and names its last messages.
-    Logout(&'a PeerDevice, &'a [MessageDigest]),
+    /// The device says that it has logged out.
+    Logout(&'a PeerDevice),
     /// An item from this user was put into the inbox, so the application now knows of the user.
     MessageShown,
     /// The device has replaced a working session.
@@ -117,8 +116,9 @@ pub enum LookupFailure {
     Unavailable,
     /// The servers have refused every access key, or there is no credential to ask with.
     AccessKeyRefused,
-    /// The servers do not know the user. A replica without a quorum never gives this refusal.
-    UnknownUser,
+    /// The cluster, in this epoch, does not know the user. A replica without a quorum never gives
+    /// this refusal.
+    UnknownUser(Option<Epoch>),
 }
 
 /// The client's settings that concern trust. `oncekey_client::Config` describes them.

@@ -1,20 +1,14 @@
 //! The devices that a user no longer has.
 //!
-//! A message can wait in a mailbox for weeks, and its sender may leave meanwhile. So a record
-//! remembers the devices that have left its pinned list, and what a device has said when it logged
-//! out. Neither is trust: it only lets the messenger name the author of a late message.
+//! A message can wait in a mailbox for weeks, and its sender may leave meanwhile. The signed list
+//! names such devices, but one from version 0.1.0 does not. So a record also remembers the devices
+//! that have left its pinned list. That is no trust: it only names the author of a late message.
 
 use oncekey_types::{DeviceId, Seq, TimestampMs};
 use oncekey_x3dh::keys::IdentityPublic;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::{Fingerprint, encoding};
-
-/// The most messages that a logout names.
-pub const LOGOUT_MESSAGES_MAX: usize = 512;
-
-/// A hash of a message's id, time and content.
-pub type MessageDigest = [u8; 16];
 
 /// A device that was on a pinned list, and is not on the current one.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -43,12 +37,9 @@ impl FormerDevice {
     }
 }
 
-/// A listed device's announcement that it has logged out.
+/// A listed device's announcement that it has logged out. It stops messages to that device, and
+/// makes the holder of the account key name the device as departed.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Logout {
     pub(crate) arrived: TimestampMs,
-    /// The messages that it had sent to this device without getting a receipt. A thief could log a
-    /// device out, so that nobody removes it, and then go on writing with its keys. He can choose
-    /// a message's time, but he cannot add the message to this list.
-    pub(crate) messages: Vec<MessageDigest>,
 }

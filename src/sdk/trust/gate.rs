@@ -9,6 +9,9 @@
 //! A device is *listed* if it is on its user's pinned device list, and *registered* if the servers
 //! have its keys. The *local user* owns this device.
 //!
+//! **A message is read if a fresh list has its device, and does not name it as departed.** Whether
+//! that device is registered does not matter, because only the servers say so.
+//!
 //! A request carries either the other user's access key, which is anonymous, or this device's
 //! token, which identifies the caller. Holding an access key is no permission to exchange messages:
 //! that takes a trusted account key and a listed device.
@@ -102,7 +105,7 @@ impl Gate {
             return Ok(());
         }
         if self.is_disputed() {
-            return Err(if self.has_no_devices() {
+            return Err(if self.has_no_devices() && self.failure.is_none() {
                 self.why_no_devices()
             } else {
                 Reason::Unconfirmed
@@ -122,12 +125,6 @@ impl Gate {
     /// device list, no usable credential, or no registered device.
     pub fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
         self.check_list(traffic)?;
-
-        // The user may have rotated the access key because a device was stolen. Without a
-        // credential we cannot fetch the list that removes that device, so payloads wait.
-        if traffic == Traffic::Payload && self.lacks_credential() {
-            return Err(Reason::AccessKeyRefused);
-        }
         if self.has_no_devices() && !self.is_own {
             return Err(self.why_no_devices());
         }
@@ -153,7 +150,7 @@ impl Gate {
     /// # Errors
     ///
     /// Those of [`check_account`](Self::check_account), and the [`Reason`] why there is no current
-    /// device list, or why the sender is not listed or registered. Unless the reason is
+    /// device list, or why the sender is not on it. Unless the reason is
     /// [final](Reason::is_final), the envelope may become readable later.
     pub fn check_sender(
         &self,
@@ -170,15 +167,7 @@ impl Gate {
             return Err(self.failure().unwrap_or(reason));
         }
         self.check_list(traffic)?;
-
-        // A device that has logged out is no longer registered, but its last envelopes still count.
-        let has_announced_logout = self.pin.logouts.contains_key(&peer.device);
-        // The sender may have registered since our last lookup. Without a credential we cannot find
-        // out, so being listed is enough.
-        if has_announced_logout || self.lacks_credential() {
-            return Ok(());
-        }
-        self.check_registered(peer, traffic)
+        if self.has_no_account() { Err(self.why_no_devices()) } else { Ok(()) }
     }
 
     /// Checks that a list is pinned, and is fresh and confirmed enough to be used.
@@ -203,6 +192,12 @@ impl Gate {
         }
         if self.lacks_required_proof() {
             return wait(Reason::Unconfirmed);
+        }
+
+        // The user may have changed the access key because a device was stolen. Without a
+        // credential we cannot fetch the list that removes that device, so payloads wait.
+        if traffic == Traffic::Payload && self.lacks_credential() {
+            return Err(Reason::AccessKeyRefused);
         }
         Ok(())
     }
@@ -277,12 +272,13 @@ impl Gate {
     }
 
     /// Whether the pinned list is older than `max_list_age`, or its age is unknown.
-    pub fn is_list_expired(&self) -> bool {
+    fn is_list_expired(&self) -> bool {
         self.age().is_none_or(|age| age > self.policy.max_list_age)
     }
 
     fn is_unlisted(&self, peer: &PeerDevice) -> bool {
         self.check_listed(peer.device, peer.fingerprint()) == Err(Reason::NotListed)
+            || self.list().is_some_and(|list| list.has_departed(peer.device, &peer.identity))
     }
 
     /// Whether a request about the user may carry this device's token, which identifies the caller.

@@ -13,7 +13,8 @@
 //! - The *local user* owns this device; in names, that is `own`. A record is about a contact, or
 //!   about the local user.
 //! - A user's *account key* signs that user's *device list*. A device is *listed* if it is on the
-//!   pinned list, and *registered* if the servers have its keys.
+//!   pinned list, and *registered* if the servers have its keys. It has *departed* if the list
+//!   names it so, or if an earlier list had it.
 //! - When the servers show another account key than the one in use, that key is *offered*. This
 //!   opens a *question*, like the prompt about a changed safety number in Signal: messages wait
 //!   until the local user decides. No reply of the servers closes a question about a contact.
@@ -50,7 +51,6 @@ pub use events::{EventFilter, PendingReset, TrustEvent, TrustEventKind};
 pub use evidence::{
     Context, Decision, Evidence, Header, LookupFailure, Outcome, OwnDevice, Policy, Refusal,
 };
-pub use former::{LOGOUT_MESSAGES_MAX, MessageDigest};
 pub use gate::{Gate, Traffic};
 pub use log::{Unconfirmed, is_day_over};
 pub use lookup::{EnvelopeKey, Lookup, Lookups};

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     events::{Cause, EventFilter, Events, TrustEvent},
-    former::{Departure, FormerDevice, Logout, MessageDigest},
+    former::{Departure, FormerDevice, Logout},
     log::{LogCheck, LogStatus},
     lookup::{Access, Backoff, Baseline, Lookups},
     protocol::{Fingerprint, PairingSecret, PeerDevice, PinnedDeviceList, Reason, encoding},
@@ -123,6 +123,9 @@ pub(crate) struct Pin {
     pub(crate) registered: Vec<DeviceId>,
     /// Whether the servers had no account of the user at the time `checked`.
     pub(crate) is_account_gone: bool,
+    /// Whether a restore of the cluster may explain that, so that the account may come back.
+    #[serde(default)]
+    pub(crate) may_be_lost: bool,
     /// The newest list that a device of the user has named in an envelope.
     pub(crate) announced: Option<Announcement>,
     /// The listed devices that have announced their logout.
@@ -354,9 +357,9 @@ impl TrustRecord {
         self.listed().iter().map(|listed| Fingerprint::of(&listed.identity)).collect()
     }
 
-    /// The pinned list, if `peer` is on it.
+    /// The pinned list, if `peer` is on it and has not departed.
     pub(crate) fn list_with(&self, peer: &PeerDevice) -> Option<&PinnedDeviceList> {
-        self.list().filter(|list| list.has(peer.device, &peer.identity))
+        self.list().filter(|list| list.has_current(peer.device, &peer.identity))
     }
 
     /// The listed devices that have not logged out.
@@ -388,30 +391,33 @@ impl TrustRecord {
         self.pin.checked.is_some() && self.pin.registered.contains(&device)
     }
 
-    /// Whether a device has announced its logout, and the servers no longer show it as registered.
-    /// Both are required, so that neither a replayed announcement nor a lying server alone can cut
-    /// the device off.
+    /// Whether a listed device has logged out. Until the list says so, that takes both the device's
+    /// announcement and a lookup that lacks its registration, so that neither a replayed
+    /// announcement nor a lying server alone can cut the device off.
     pub fn is_logged_out(&self, device: DeviceId) -> bool {
-        self.pin.logouts.contains_key(&device) && !self.pin.registered.contains(&device)
+        let listed = self.listed().iter().find(|listed| listed.device == device);
+        let named = self.list().zip(listed);
+        named.is_some_and(|(list, listed)| list.has_departed(device, &listed.identity))
+            || (self.pin.logouts.contains_key(&device) && !self.pin.registered.contains(&device))
     }
 
-    /// Whether a device has logged out, and had not sent the message with this `digest` by then.
-    pub fn is_after_logout(
-        &self,
-        device: DeviceId,
-        digest: impl FnOnce() -> MessageDigest,
-    ) -> bool {
-        let logout = self.pin.logouts.get(&device).filter(|_| self.is_logged_out(device));
-        logout.is_some_and(|logout| !logout.messages.contains(&digest()))
+    /// The devices that have logged out, and that the pinned list does not name as departed yet.
+    pub fn unsigned_logouts(&self) -> Vec<ListedDevice> {
+        let announced = |listed: &&ListedDevice| self.pin.logouts.contains_key(&listed.device);
+        let listed = self.listed().iter().filter(announced);
+        listed.filter(|listed| self.is_logged_out(listed.device)).copied().collect()
     }
 
-    /// When this device noticed that a device had left the pinned list, or had logged out.
+    /// When a device has departed: when this device saw it leave the pinned list, or else when that
+    /// list says.
     pub fn departure_of(&self, device: DeviceId, key: Fingerprint) -> Option<TimestampMs> {
-        if self.check_listed(device, key).is_ok() {
-            return self.pin.logouts.get(&device).map(|logout| logout.arrived);
+        if let Some(former) = self.former_devices.iter().find(|former| former.is(device, key)) {
+            return Some(former.noticed);
         }
-        let former = self.former_devices.iter().find(|former| former.is(device, key))?;
-        Some(former.noticed)
+        let mut named = self.list()?.departed().iter();
+        let left =
+            named.find(|left| left.device == device && Fingerprint::of(&left.identity) == key);
+        left.map(|left| TimestampMs(left.left_at.0.saturating_mul(1000)))
     }
 
     /// Whether a device has left with a list that is newer than the one with this `seq`.
@@ -420,11 +426,6 @@ impl TrustRecord {
             Departure::Removed(list) | Departure::KeyReplaced(list) => list > seq,
             Departure::AwaitsList => false,
         })
-    }
-
-    /// The account key in use, or else the one that was in use until it was withdrawn.
-    pub fn last_account(&self) -> Option<AccountPublic> {
-        self.account().or(self.withdrawn)
     }
 
     /// The devices that may be the user's, whichever of the account keys that this device has seen
@@ -448,7 +449,44 @@ impl TrustRecord {
 
     /// Why a user who [has no devices](Self::has_no_devices) cannot be written to.
     pub(crate) fn why_no_devices(&self) -> Reason {
-        if self.pin.is_account_gone { Reason::AccountGone } else { Reason::NoKeys }
+        if self.has_no_account() && !self.pin.may_be_lost {
+            Reason::AccountGone
+        } else {
+            Reason::NoKeys
+        }
+    }
+
+    /// Whether the servers have no account of a contact whose account key is known.
+    pub(crate) fn has_no_account(&self) -> bool {
+        self.pin.is_account_gone && self.has_no_devices() && !self.is_own
+    }
+
+    /// Whether the account key in use has changed since `earlier`.
+    pub fn has_new_key_since(&self, earlier: &Self) -> bool {
+        earlier.account().or(earlier.withdrawn).zip(self.account()).is_some_and(|(a, b)| a != b)
+    }
+
+    /// Why the messages that were written up to `earlier` must go to no further device, if the
+    /// change since then shows that their recipient's account has ended. The name may get another
+    /// owner, as a phone number does.
+    pub fn end_of_account_since(&self, earlier: &Self) -> Option<Reason> {
+        let is_gone = |record: &Self| record.why_no_devices() == Reason::AccountGone;
+        let has_new_key = self.has_new_key_since(earlier);
+        if (is_gone(self) && !is_gone(earlier)) || (has_new_key && earlier.has_no_account()) {
+            return Some(Reason::AccountGone);
+        }
+
+        // The erasure may have gone unseen. Then the first list of the new key gives it away.
+        let is_first = has_new_key || earlier.list().is_none();
+        let new = self.list().filter(|_| is_first && !self.is_own)?;
+        let former = || earlier.former_devices.iter();
+        let awaits_list = former().any(|former| former.departure == Departure::AwaitsList);
+
+        // Former devices count too, because the user may return from a false key to the true one.
+        let listed = earlier.listed().iter().map(|listed| (listed.device, listed.identity));
+        let known = former().map(|former| (former.device, former.identity)).chain(listed);
+        let had_devices = awaits_list || earlier.list().is_some();
+        (had_devices && !new.may_continue(known, earlier.list())).then_some(Reason::AccountChanged)
     }
 
     /// Whether the servers have no device of a user whose account key is known.
@@ -488,11 +526,15 @@ impl TrustRecord {
     }
 
     /// A newer list than the pinned one, if a device has named it in an envelope. The claim counts
-    /// only while that device is listed.
+    /// only while that device is listed and has not departed.
     pub(crate) fn announced_list(&self) -> Option<Announcement> {
         let pinned = self.list()?.seq();
         let newer = self.pin.announced.filter(|announced| announced.seq > pinned);
-        newer.filter(|announced| self.fingerprints().contains(&announced.device))
+        newer.filter(|announced| {
+            let mut current =
+                self.devices().into_iter().filter(|peer| self.list_with(peer).is_some());
+            current.any(|peer| peer.fingerprint() == announced.device)
+        })
     }
 }
 

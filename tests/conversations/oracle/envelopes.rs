@@ -7,7 +7,7 @@ use oncekey_x3dh::responder::ReceivedMessage;
 
 use crate::{
     forger,
-    ledger::{Id, Posted},
+    ledger::{Id, Posted, Receipt},
     packet::{Body, Ciphertext, MessageId, SessionId},
     world::{Owner, UNKNOWN_SENDER, World},
 };
@@ -21,6 +21,7 @@ impl World {
             Some(Posted {
                 from,
                 to,
+                installs: self.installs.len(),
                 message: envelope.message_id.clone(),
                 packet,
                 bytes: envelope.bytes.clone(),
@@ -45,8 +46,8 @@ impl World {
         posted
     }
 
-    /// The holder of a new account key gets no message that was reported as delivered, and with
-    /// `SecurityFirst` none that was written for the old key.
+    /// Neither a later device nor the holder of a new account key gets a message that was reported
+    /// as delivered. With `SecurityFirst`, a new key gets none that was written for the old one.
     fn check_reader(&self, message: &str, &Posted { from, to, .. }: &Posted) {
         let written = &self.ledger.messages[message];
         let sender = &self.installs[from];
@@ -54,6 +55,19 @@ impl World {
         let is_new_reader = !written.readers.contains(&to) && !written.deliveries.contains_key(&to);
         if !sender.is_honest() || !is_new_reader || peer == sender.user {
             return;
+        }
+
+        let erased = self.ledger.erasures.get(peer);
+        let is_next_owner =
+            self.installs[to].removed.is_none() && self.installs[to].owner == Owner::User;
+        if is_next_owner
+            && erased.is_some_and(|erased| written.at < *erased)
+            && sender.restores == 0
+        {
+            self.violation(
+                from,
+                &format!("sends a message to the next owner of a name: {message}"),
+            );
         }
 
         let key = self.account_key_of(to);
@@ -65,6 +79,14 @@ impl World {
         // A copy of the folder from before the receipt knows nothing of it.
         if was_delivered && !has_reached_key && sender.restores == 0 {
             self.violation(from, &format!("sends a delivered message to a new key: {message}"));
+        }
+        let receipt = self.ledger.first_receipts.get(&(message.to_owned(), peer));
+        let is_later = receipt.is_some_and(|receipt| to >= receipt.first_later);
+        if was_delivered && is_later && sender.restores == 0 {
+            self.violation(
+                from,
+                &format!("sends a delivered message to a later device: {message}"),
+            );
         }
 
         // A sender who has not noticed a reset yet writes to the older key.
@@ -96,6 +118,7 @@ impl World {
                 self.check_peer(from, to, self.now(), shown);
                 self.check_session(from, to, transmission.id, ciphertext.session);
                 self.check_message_key(from, ciphertext);
+                self.note_one_time_prekey(to, ciphertext);
                 self.installs[from].memory.met.insert(to);
                 if peer == UNKNOWN_SENDER {
                     self.violation(from, "sends a message to a user whom nobody has written to");
@@ -110,6 +133,9 @@ impl World {
                     self.note_resend_request(from, *message);
                 }
                 answer.iter().for_each(|answer| self.check_message_key(from, answer))
+            }
+            Body::Logout { messages } if !messages.is_empty() => {
+                self.violation(from, "sends hashes of messages outside the ratchet");
             }
             Body::Notice { .. } | Body::Logout { .. } => {}
         }
@@ -175,6 +201,21 @@ impl World {
         }
     }
 
+    fn note_receipts(&mut self, reply: &Posted) {
+        let Body::Reply { receipts, .. } = &reply.packet.body else { return };
+        let user = self.user(reply.from);
+        let receipt = Receipt { list: reply.packet.list, first_later: reply.installs };
+        for posted in &self.ledger.envelopes {
+            if let (Some(message), Body::Message { transmission, .. }) =
+                (&posted.message, &posted.packet.body)
+                && posted.from == reply.to
+                && receipts.contains(&transmission.id)
+            {
+                self.ledger.first_receipts.entry((message.clone(), user)).or_insert(receipt);
+            }
+        }
+    }
+
     pub(crate) fn note_held(&mut self, id: Id, number: usize) {
         let posted = &self.ledger.envelopes[number];
         if matches!(posted.packet.body, Body::Message { .. }) {
@@ -191,6 +232,7 @@ impl World {
             }
             return;
         };
+        self.note_receipts(&posted);
         let now = self.now();
         if let Some(delivery) = self.ledger.delivery_mut(&posted)
             && received != Received::Duplicate
@@ -245,13 +287,25 @@ impl World {
         }
     }
 
+    fn one_time_prekey(&self, to: Id, ciphertext: &Ciphertext) -> Option<u32> {
+        let handshake = ciphertext.handshake.as_ref()?;
+        let parsed = ReceivedMessage::parse(handshake, &self.installs[to].address).unwrap();
+        Some(parsed.message().one_time_prekey_id()?.0)
+    }
+
+    fn note_one_time_prekey(&mut self, to: Id, ciphertext: &Ciphertext) {
+        let Some(prekey) = self.one_time_prekey(to, ciphertext) else { return };
+        let first = *self.ledger.prekey_sessions.entry((to, prekey)).or_insert(ciphertext.session);
+        if first != ciphertext.session {
+            self.ledger.lost_sessions.extend([first, ciphertext.session]);
+        }
+    }
+
     /// A device accepts one session with each one-time prekey, however often the servers hand it
     /// out.
     fn check_one_time_prekey(&mut self, id: Id, ciphertext: &Ciphertext) {
-        let Some(handshake) = &ciphertext.handshake else { return };
-        let parsed = ReceivedMessage::parse(handshake, &self.installs[id].address).unwrap();
-        let Some(prekey) = parsed.message().one_time_prekey_id() else { return };
-        let earlier = self.installs[id].memory.used_prekeys.insert(prekey.0, ciphertext.session);
+        let Some(prekey) = self.one_time_prekey(id, ciphertext) else { return };
+        let earlier = self.installs[id].memory.used_prekeys.insert(prekey, ciphertext.session);
         if earlier.is_some_and(|session| session != ciphertext.session) {
             self.violation(id, "accepts two sessions with one one-time prekey");
         }

@@ -32,9 +32,12 @@ pub(crate) enum Exception {
     Cancelled,
     /// The receiving device was removed or has logged out before it read the message.
     RecipientLeft,
-    /// The sending device was removed before the two had exchanged any message, or more than 30
-    /// days before this one arrived.
-    SenderUnknown,
+    /// The sender was erased before the two had exchanged any message. Or the recipient was erased,
+    /// and the sender wrote before its user had accepted the next owner of the name.
+    Erased,
+    /// The first receipt came from a device that did not have its user's newest list, and the
+    /// sender had not known of the receiving device either.
+    UnknownToReceipt,
     /// The message needed another transmission, but its sender was removed, or a logout or a
     /// restore had erased it.
     SenderLostQueue,
@@ -69,8 +72,11 @@ impl World {
 
         let has_queue = sender.is_current() && sender.memory.written.contains(&owed.message);
         let knows_sender = recipient.memory.met.contains(&written.from);
+        let left = sender.logged_out.or(sender.removed);
         let has_left_long_ago =
-            sender.removed.is_some_and(|removed| delivery.received_at.since(removed) >= 30 * DAY);
+            left.is_some_and(|left| delivery.received_at.since(left) >= 30 * DAY);
+        let erased = self.ledger.erasures.get(sender.user);
+        let is_sender_erased = erased.zip(left).is_some_and(|(erased, left)| left <= *erased);
         let is_in_lost_session =
             delivery.session.is_some_and(|session| self.ledger.lost_sessions.contains(&session));
         let needs_sender = match delivery.received {
@@ -83,8 +89,7 @@ impl World {
             {
                 true
             }
-            Some(Received::Held(_)) if sender.user == recipient.user => sender.removed.is_none(),
-            Some(Received::Held(_)) => !knows_sender,
+            Some(Received::Held(_)) => false,
             Some(Received::Refused(_)) => {
                 self.ledger.relation(recipient.user, sender.user).may_be_deceived
             }
@@ -98,8 +103,10 @@ impl World {
             Some(Exception::Cancelled)
         } else if !recipient.is_current() {
             Some(Exception::RecipientLeft)
-        } else if sender.removed.is_some() && (!knows_sender || has_left_long_ago) {
-            Some(Exception::SenderUnknown)
+        } else if (is_sender_erased && !knows_sender) || self.was_written_to_erased_user(owed) {
+            Some(Exception::Erased)
+        } else if has_left_long_ago {
+            Some(Exception::Expired)
         } else if !has_queue && needs_sender {
             Some(Exception::SenderLostQueue)
         } else if delivery.first_sent.is_some()
@@ -117,6 +124,8 @@ impl World {
             Some(Exception::PairingUndone)
         } else if needs_sender && self.has_dropped_for_new_key(written.from, recipient.user) {
             Some(Exception::AccountChanged)
+        } else if delivery.first_sent.is_none() && self.is_unknown_to_receipt(owed) {
+            Some(Exception::UnknownToReceipt)
         } else if delivery.is_attacked {
             Some(Exception::Attacked)
         } else if self.have_missed_each_other(written.from, owed.to, written.at, written.lifetime) {
@@ -126,6 +135,34 @@ impl World {
         } else {
             None
         }
+    }
+
+    fn was_written_to_erased_user(&self, owed: &Owed) -> bool {
+        let written = &self.ledger.messages[&owed.message];
+        let peer = self.user(owed.to);
+        let is_reported = self.installs[written.from].screen.undelivered.iter().any(|report| {
+            let is_ended = matches!(report.to.reason, Reason::AccountGone | Reason::AccountChanged);
+            is_ended && report.id == owed.message && report.to.user.as_str() == peer
+        });
+
+        // The user must have accepted the key afterwards, or on a device whose word came later.
+        let acceptances = self.ledger.relation(self.user(written.from), peer).acceptances;
+        let was_accepted_later = acceptances.iter().any(|accepted| accepted.at >= written.at);
+        let has_other_device =
+            self.select(|install| install.user == self.user(written.from)).len() > 1;
+        self.ledger.erasures.contains_key(peer)
+            && is_reported
+            && (was_accepted_later || has_other_device)
+    }
+
+    fn is_unknown_to_receipt(&self, owed: &Owed) -> bool {
+        let user = self.user(owed.to);
+        let Some(receipt) = self.ledger.first_receipts.get(&(owed.message.clone(), user)) else {
+            return false;
+        };
+        let mut envelopes = self.ledger.envelopes.iter();
+        let primary = self.installs[owed.to].primary;
+        envelopes.any(|posted| posted.from == primary && posted.packet.list > receipt.list)
     }
 
     /// Whether `id` carries no message over to a new account key, and the key of `peer` has changed

@@ -102,7 +102,9 @@ pub(super) async fn erase(world: &mut World, id: Id, other: Id) {
     world.talk(id, other).await;
     let faults = std::mem::take(&mut world.faults);
     println!("  {user} is erased");
+    world.pass(MINUTE).await;
     world.servers.erase(user).await;
+    world.ledger.erasures.insert(user, world.now());
     world.ledger.causes.insert((user, Cause::NewAccountKey));
     // A restore would need the record of the erasure.
     world.cluster_backup = None;

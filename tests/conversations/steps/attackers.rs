@@ -101,7 +101,8 @@ pub(super) async fn deceive_new_device(world: &mut World, id: Id, other: Id) {
     if world.chance(0.5) {
         // The device seems to be its user's only one.
         let only = ListChange::Add(Box::new(world.installs[new].keys.listed(world.now())));
-        let list = world.installs[impostor].keys.next_device_list(None, &only).unwrap();
+        let list =
+            world.installs[impostor].keys.next_device_list(None, &only, world.now()).unwrap();
         *world.installs[new].link.false_own_list.lock() = list.map(|list| list.to_wire());
     }
     let lie = Conditions::lying(world.user(id), LieKind::FalseOwnAccount);
@@ -273,6 +274,6 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
         access_key_version: 0,
     };
     let bytes = forger::seal(&world.installs[from].keys, &world.installs[to].keys, &packet);
-    world.carry(Posted { from, to, message: None, packet, bytes });
+    world.carry(Posted { from, to, installs: world.installs.len(), message: None, packet, bytes });
     Some(())
 }

@@ -6,7 +6,8 @@ use crate::{
     clock::{DAY, HOUR, MINUTE},
     ledger::{Id, Posted},
     packet::Body,
-    world::{USERS, World},
+    servers::{Conditions, LieKind, Outage},
+    world::{Owner, Scenario, USERS, World},
 };
 
 pub(super) async fn cancel(world: &mut World, id: Id, other: Id) {
@@ -100,4 +101,40 @@ pub(super) async fn leave_device_off(world: &mut World, id: Id, other: Id) {
 fn reports_about(world: &World, id: Id, silent: Id) -> usize {
     let reports = world.installs[id].screen.silent_devices.iter();
     reports.filter(|device| **device == world.installs[silent].address).count()
+}
+
+/// A message stays open for a device that is off, and then the account gains another device. The
+/// sender cannot tell that one from a thief's.
+pub(super) async fn add_device_after_delivery(world: &mut World, id: Id, other: Id) {
+    let Some(off) = super::users::secondary_device(world, other, id).await else { return };
+    let primary = world.installs[off].primary;
+    world.talk(id, primary).await;
+
+    // Either condition keeps the sender from confirming its copy of the list.
+    let before = world.faults.servers;
+    let false_keys = Conditions::lying(world.user(other), LieKind::FalseKeys);
+    let stale_lie = Conditions { outage: Some(Outage::CutOffWith(0)), ..false_keys };
+    let outage = Conditions { outage: Some(Outage::AllNodes), ..Conditions::default() };
+    world.pass(2 * HOUR).await;
+    if world.chance(0.3) {
+        world.faults.servers = outage;
+    }
+    world.send(id, &[world.user(other)]).await;
+    world.post(id).await;
+    world.faults.servers = before;
+    world.turn(primary).await;
+
+    // The receipt may wait in the mailbox until the list has changed.
+    if world.chance(0.7) {
+        world.turn(id).await;
+    }
+    world.pass(2 * HOUR).await;
+    if world.scenario == Scenario::Attackers {
+        world.account(world.user(other), Owner::Impostor).await;
+        world.faults.servers = stale_lie;
+        world.sync(id).await;
+        world.faults.servers = before;
+    }
+    super::users::pair(world, primary, id).await;
+    world.turn(id).await;
 }

@@ -64,6 +64,7 @@ const RARE: &[Kind] = kinds![
     delivery::cancel: 2,
     delivery::let_expire: 2,
     delivery::leave_device_off: 1,
+    delivery::add_device_after_delivery: 3,
     accounts::forget: 3,
     accounts::erase: 1,
     accounts::idle: 1,

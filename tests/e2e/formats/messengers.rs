@@ -55,6 +55,7 @@ pub(super) async fn check(cluster: &Cluster, dir: &Path) -> Result<()> {
     let text = |name| fs::read_to_string(file(dir, name));
     let (ann, ben) = (open(cluster, dir, "ann", 1).await?, open(cluster, dir, "ben", 1).await?);
     let carl = open(cluster, dir, "carl", 1).await?;
+    ensure!(!has_on_disk(dir, "ann-1", "carl")?, "a key store names a contact");
     let sessions = session_ids(&ann).await?;
     for (to, name, expected) in [
         (&ben, "read", Received::Duplicate),
@@ -107,6 +108,18 @@ async fn keep(dir: &Path, from: &Messenger, to: &Messenger, text: &str) -> Resul
     let envelope = post(from, to).await?.pop().context("there is no envelope")?;
     fs::write(file(dir, &format!("{text}.envelope")), &envelope)?;
     Ok(envelope)
+}
+
+/// Encrypted values are long runs of base64url, which can spell a short name by chance.
+fn has_on_disk(dir: &Path, folder: &str, name: &str) -> Result<bool> {
+    for entry in fs::read_dir(file(dir, folder))? {
+        let text = String::from_utf8_lossy(&fs::read(entry?.path())?).into_owned();
+        let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c));
+        if words.any(|word| word.len() < 100 && word.contains(name)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 async fn session_ids(chat: &Messenger) -> Result<Vec<[u8; 32]>> {

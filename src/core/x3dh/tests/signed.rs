@@ -12,8 +12,8 @@ use crate::{
     Address, SafetyNumber, Suite,
     conformance::FixedRng,
     device_list::{
-        DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice, SuccessionError,
-        VerifiedDeviceList,
+        DepartedDevice, DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice,
+        SuccessionError, VerifiedDeviceList,
     },
     keys::{
         AccountKeyPair, AccountPublic, AuthenticationKeyPair, AuthenticationPublic,
@@ -261,6 +261,22 @@ fn a_device_list_has_exactly_one_encoding() {
     assert_eq!(DeviceList::from_bytes(&swapped), Err(DeviceListError::Order));
     let doubled = [&bytes[..head], front, front].concat();
     assert_eq!(DeviceList::from_bytes(&doubled), Err(DeviceListError::Order));
+}
+
+#[test]
+fn a_device_list_names_the_last_departed_devices_after_the_listed_ones() {
+    let plain = DeviceList::new(&address(b"bob", 0), Seq(1), FIRST_PREV_HASH, vec![listed(1, 1)]);
+    let plain = plain.expect("a good list");
+    let identity = listed(2, 2).identity;
+    let left = |id| DepartedDevice { device: DeviceId(id), identity, left_at: UnixSeconds(7) };
+    let departed = Vec::from_iter((0..70).map(left));
+
+    let bytes = plain.clone().with_departed(&departed).to_bytes();
+    assert!(bytes.starts_with(&plain.to_bytes()));
+    assert_eq!(DeviceList::from_bytes(&bytes).expect("a good list").departed(), departed[6..]);
+
+    let cut = DeviceList::from_bytes(&bytes[..bytes.len() - 1]).expect("still a list");
+    assert_eq!((cut.devices(), cut.departed()), (plain.devices(), vec![]));
 }
 
 #[test]

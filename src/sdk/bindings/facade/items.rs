@@ -134,14 +134,13 @@ pub struct Message {
     pub body: Vec<u8>,
     /// Why the sender's account key is trusted.
     pub verification: Verification,
-    /// Whether the transparency log disputes the sender's key, the servers have withheld its proof,
-    /// or the sender's device list is too old. Show a warning, because the servers or a removed
-    /// device could have written the message.
+    /// Whether the transparency log disputes the sender's key, or the servers have withheld its
+    /// proof. Show a warning, because the servers could have written the message.
     pub is_unconfirmed: bool,
 }
 
 /// A message from a device that was removed, reinstalled or replaced by a new account key, or that
-/// has written it after its logout. Its fields mean the same as those of `Message`.
+/// has logged out. Its fields mean the same as those of `Message`.
 #[cfg_attr(feature = "uniffi", derive(uniffi::Record), uniffi::export(Debug, Display))]
 pub struct FormerDeviceMessage {
     /// The id that the sender passed to `send`. Do not let it edit or delete an ordinary message.

@@ -78,11 +78,11 @@ with_conversions! {
         /// The message claims to be from a later version of this library. The claim is not
         /// authenticated.
         NewerVersion,
-        /// The user's account was erased. The message waits, because the user may register again.
+        /// The user's account was erased. The next owner of the name does not get the message.
         AccountGone,
         /// The user's account key has changed since the message was written, and the option
-        /// `carry_over_messages` is off. Send it again, with a new id, if the holder of the new key
-        /// may read it.
+        /// `carry_over_messages` is off or the new key does not continue the old account. Send it
+        /// again, with a new id, if the holder of the new key may read it.
         AccountChanged,
     }
 }

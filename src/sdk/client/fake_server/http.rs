@@ -38,6 +38,7 @@ pub(crate) async fn answer(
         call.credentials = Credentials::AccessKey(key);
     }
 
+    server.0.lock().is_behind_http = true;
     let Reply { body, epoch } = server.answer(&call);
     let (status, body) = match body {
         Ok(body) => (200, body),

@@ -92,6 +92,8 @@ struct Inner {
     is_approved: bool,
     /// Whether a reset takes effect at once, and not after three days.
     resets_at_once: bool,
+    /// Whether calls come over HTTP, and so have lost their signatures.
+    is_behind_http: bool,
     /// Set while the server answers without a quorum.
     as_of: Option<TimestampMs>,
     low_watermark: u32,
@@ -367,7 +369,7 @@ impl Inner {
         let token = if self.is_approved { Token::AccountKeyReset } else { Token::User };
         let signer = match &call.credentials {
             Credentials::Signature(signer) => signer,
-            Credentials::Token if call.method == Method::Delete && self.resets_at_once => {
+            Credentials::Token if call.method == Method::Delete && !self.is_behind_http => {
                 return command::Credentials { signer: None, token };
             }
             // A call that came over HTTP has lost its signature.

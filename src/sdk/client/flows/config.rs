@@ -53,7 +53,7 @@ pub struct Config {
     /// access key, or rate limit it for long. They then learn who asks about whom, which
     /// [`ContactInfo::lookups`](crate::ContactInfo::lookups) shows. It is set by default.
     ///
-    /// Without it, messages to a contact whose key is refused wait with
+    /// Without it, messages to and from a contact whose key is refused wait with
     /// [`Reason::AccessKeyRefused`](crate::Reason::AccessKeyRefused).
     pub token_fallback: bool,
     /// How long the device trusts a user's device list that it cannot read again.

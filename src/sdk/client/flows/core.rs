@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use getrandom::SysRng;
 use oncekey_http::{Call, Credentials, Method, Transport, runtime::run_blocking};
+use oncekey_trust::protocol::PinnedDeviceList;
 use oncekey_types::{TimestampMs, UserId, limits};
 use oncekey_x3dh::{Address, Failure, device_list::ListedDevice, keys::IdentityPublic};
 use parking_lot::Mutex;
@@ -67,6 +68,11 @@ impl Core {
 
     pub(crate) fn identity(&self) -> &IdentityPublic {
         self.device.identity().public()
+    }
+
+    /// Whether `list` has this device, and does not name it as departed.
+    pub(crate) fn is_on(&self, list: &PinnedDeviceList) -> bool {
+        list.has_current(self.address().device(), self.identity())
     }
 
     pub(super) fn listed(&self) -> ListedDevice {

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use oncekey_types::{DeviceId, UserId};
-use oncekey_x3dh::Address;
-use rusqlite::{Connection, Params, Row};
+use oncekey_x3dh::{Address, keys::IdentityPublic};
+use rusqlite::{Connection, Params, Row, RowIndex};
 
 use super::{
     KeyStoreError,
@@ -54,6 +54,61 @@ impl Db<'_> {
     }
 }
 
+/// The values that are [hidden](super::hide). `record` names the row in errors.
+impl Db<'_> {
+    pub(super) fn hide_name(&self, user: &UserId) -> String {
+        self.sealer.hider.hide_as_text(user.as_bytes())
+    }
+
+    pub(super) fn hide_key(&self, identity: &IdentityPublic) -> Vec<u8> {
+        self.sealer.hider.hide(&identity.to_tagged_bytes())
+    }
+
+    pub(super) fn reveal_text(
+        &self,
+        row: &Row<'_>,
+        column: impl RowIndex,
+        record: &'static str,
+    ) -> Result<Vec<u8>, KeyStoreError> {
+        let hidden = row.get_ref(column)?.as_bytes().ok();
+        let text = hidden.and_then(|hidden| self.sealer.hider.reveal_text(hidden));
+        text.ok_or(KeyStoreError::Damaged { record })
+    }
+
+    /// Returns `None` if the column is null.
+    pub(super) fn reveal(
+        &self,
+        row: &Row<'_>,
+        column: impl RowIndex,
+        record: &'static str,
+    ) -> Result<Option<Vec<u8>>, KeyStoreError> {
+        let damaged = || KeyStoreError::Damaged { record };
+        let hidden = row.get_ref(column)?.as_blob_or_null().map_err(|_| damaged())?;
+        hidden.map(|hidden| self.sealer.hider.reveal(hidden).ok_or_else(damaged)).transpose()
+    }
+
+    pub(super) fn reveal_name(
+        &self,
+        row: &Row<'_>,
+        column: impl RowIndex,
+        record: &'static str,
+    ) -> Result<UserId, KeyStoreError> {
+        let name = String::from_utf8(self.reveal_text(row, column, record)?).ok();
+        name.and_then(|name| UserId::new(name).ok()).ok_or(KeyStoreError::Damaged { record })
+    }
+
+    pub(super) fn reveal_key(
+        &self,
+        row: &Row<'_>,
+        column: impl RowIndex,
+        record: &'static str,
+    ) -> Result<IdentityPublic, KeyStoreError> {
+        let tagged = self.reveal(row, column, record)?;
+        let key = tagged.and_then(|tagged| self.identity_cache.decode(&tagged));
+        key.ok_or(KeyStoreError::Damaged { record })
+    }
+}
+
 /// Converts a number to SQLite's signed integer. All stored values are far below 2^63.
 pub(super) fn int(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
@@ -88,12 +143,4 @@ pub(super) fn blob_or_null<'a>(
 pub(super) fn address_of(user: &[u8], device: u32) -> Result<Address, KeyStoreError> {
     Address::from_bytes(user, DeviceId(device))
         .map_err(|_| KeyStoreError::Damaged { record: "address" })
-}
-
-pub(super) fn user_of(
-    row: &Row<'_>,
-    column: usize,
-    record: &'static str,
-) -> Result<UserId, KeyStoreError> {
-    UserId::new(row.get::<_, String>(column)?).map_err(|_| KeyStoreError::Damaged { record })
 }

@@ -8,7 +8,7 @@
 use oncekey_http::SignedEpoch;
 use oncekey_trust::protocol::CLOCK_TOLERANCE;
 use oncekey_types::{
-    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, TimestampMs, limits,
+    DeviceId, Epoch, OneTimePreKeyId, PreKeyKind, SignedPreKeyId, TimestampMs, UserId, limits,
 };
 use oncekey_x3dh::{
     Address,
@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, SqliteKeyStore,
-    db::{Db, blob, blob_or_null, int, number, user_of},
+    db::{Db, blob, blob_or_null, int, number},
     prekeys::insert_kem_prekeys,
     seal::Record,
 };
@@ -266,7 +266,8 @@ pub(super) fn device(db: Db<'_>) -> Result<Device, KeyStoreError> {
     let sql =
         "SELECT user, device, identity_sealed, authentication_sealed, account_sealed FROM device";
     let device = db.row(sql, [], |row| {
-        let user = user_of(row, 0, DEVICE)?;
+        let user = UserId::new(row.get::<_, String>(0)?)
+            .map_err(|_| KeyStoreError::Damaged { record: DEVICE })?;
         let me = Address::new(&user, DeviceId(row.get(1)?));
         let seed = |column, record| db.sealer.open_array::<32>(record, blob(row, column, DEVICE)?);
         let account = match blob_or_null(row, 4, DEVICE)? {

@@ -10,7 +10,8 @@
 use super::{
     KeyStoreError,
     lock::{EXPORT, StoreSecret, lock, unlock},
-    schema::{Migrations, Plaintext},
+    schema::Migrations,
+    seal::Plaintext,
 };
 
 const MAGIC: &[u8] = b"Oncekey export";

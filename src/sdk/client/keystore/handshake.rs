@@ -5,8 +5,8 @@ use oncekey_types::{OneTimePreKeyId, SignedPreKeyId, TimestampMs, UnixSeconds};
 use oncekey_x3dh::{
     Address, DedupKey, SessionKeys, Suite,
     keys::{
-        IdentityPublic, KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair,
-        OneTimePreKeyPublic, SignedPreKeyPair,
+        KemPreKeyId, KemPreKeyKind, KemPreKeyPair, OneTimePreKeyPair, OneTimePreKeyPublic,
+        SignedPreKeyPair,
     },
     responder::Commit,
 };
@@ -128,7 +128,7 @@ impl SqliteKeyStore {
 
     pub(crate) fn first_message(&self, id: SessionId) -> Result<Option<Vec<u8>>, KeyStoreError> {
         let sql = "SELECT first_message FROM session WHERE id = ?1";
-        Ok(self.read(|db| db.row(sql, [id.0], |row| Ok(row.get(0)?)))?.flatten())
+        Ok(self.read(|db| db.row(sql, [id.0], |row| db.reveal(row, 0, SESSION)))?.flatten())
     }
 }
 
@@ -189,9 +189,9 @@ pub(super) fn session_with_same_prekey(
     let sql =
         format!("SELECT id FROM session WHERE {} AND opk = ?4 AND role = ?5", trust::WITH_PEER);
     let values = params![
-        peer.user(),
+        db.sealer.hider.hide_as_text(peer.user()),
         peer.device().0,
-        session.peer_identity.to_tagged_bytes(),
+        db.hide_key(&session.peer_identity),
         session.one_time_prekey.map(|id| id.0),
         Role::Initiator as u8
     ];
@@ -261,18 +261,18 @@ pub(super) fn insert(
     db.execute(
         "INSERT INTO session (id, role, peer_user, peer_device, peer_identity, spk,
              opk, suite, sealed, first_message, created_ms, peer_confirmed)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
+         VALUES (?1, ?2, CAST(?3 AS BLOB), ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
         params![
             session.id.0,
             session.role as u8,
-            peer.user(),
+            db.sealer.hider.hide_as_text(peer.user()),
             peer.device().0,
-            session.peer_identity.to_tagged_bytes(),
+            db.hide_key(&session.peer_identity),
             session.signed_prekey.0,
             session.one_time_prekey.map(|id| id.0),
             session.suite.number(),
             db.sealer.seal(Record::Session(session.id), &*secret)?,
-            first_message,
+            first_message.map(|message| db.sealer.hider.hide(message)),
             int(now.0),
             session.peer.confirmed().is_some()
         ],
@@ -294,9 +294,8 @@ fn session(db: Db<'_>, id: SessionId) -> Result<Option<Session>, KeyStoreError> 
         let damaged = || KeyStoreError::Damaged { record: SESSION };
         let role = Role::from_number(row.get(0)?).ok_or_else(damaged)?;
         let sealed = blob_or_null(row, 6, SESSION)?;
-        let address = address_of(blob(row, 1, SESSION)?, row.get(2)?)?;
-        let peer_identity =
-            IdentityPublic::from_tagged_bytes(blob(row, 3, SESSION)?).map_err(|_| damaged())?;
+        let address = address_of(&db.reveal_text(row, 1, SESSION)?, row.get(2)?)?;
+        let peer_identity = db.reveal_key(row, 3, SESSION)?;
 
         // A peer that was once confirmed counts as unverified while its user's account key is in
         // doubt.

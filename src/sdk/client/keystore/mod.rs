@@ -4,7 +4,8 @@
 //! * `store` opens the file, `db` is an open transaction, and `schema.sql` has the tables. `schema`
 //!   migrates them.
 //! * `lock` encrypts the data key under a passphrase, and `seal` encrypts each secret under the
-//!   data key. `reseal` encrypts them all again, under a new data key.
+//!   data key. `hide` encrypts the names and keys of peers, so that queries still find them.
+//!   `reseal` encrypts them all again, under a new data key.
 //! * `account` has the account key and its successor, and `expiry` erases old prekeys.
 //! * `device` has the device's own keys and writes, and `handshake` its sessions, whose types are
 //!   in `record`. `prekeys` has its one-time KEM prekeys, and `ratchet` seals a ratchet with its
@@ -27,6 +28,7 @@ mod expiry;
 pub(crate) mod export;
 mod export_file;
 mod handshake;
+mod hide;
 mod lock;
 mod new_devices;
 mod prekeys;

@@ -6,24 +6,23 @@
 use std::cell::Cell;
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
-use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError,
     cache::{IdentityCache, TrustCache},
     db::Db,
     lock::StoreSecret,
-    seal::Sealer,
+    reseal,
+    seal::{Plaintext, Sealer},
 };
 
 /// The oldest version that can be opened.
 const FIRST_VERSION: u8 = 11;
 /// The steps from the first version to the current one. Never change or remove a released step.
-pub(super) const MIGRATIONS: Migrations<'static> = Migrations(&[]);
+pub(super) const MIGRATIONS: Migrations<'static> =
+    Migrations(&[Migration { store: to_version_12, export: Ok }]);
 /// "OncK", which no other program's databases have. It must never change.
 const APPLICATION_ID: i64 = 0x4f6e_634b;
-
-pub(super) type Plaintext = Zeroizing<Vec<u8>>;
 
 /// The step from one version to the next.
 #[derive(Clone, Copy)]
@@ -54,6 +53,17 @@ impl<'a> Migrations<'a> {
     fn unsupported(self, found: i64) -> KeyStoreError {
         KeyStoreError::Version { found, supported: self.version().into() }
     }
+}
+
+/// Hides who the peers are, and notes which lists deliveries depend on.
+fn to_version_12(db: Db<'_>) -> Result<(), KeyStoreError> {
+    // What waits for a new account key must still be withdrawn by a receipt of the old one.
+    db.execute_batch(
+        "ALTER TABLE delivery ADD receipt_list INTEGER;
+         ALTER TABLE delivery ADD added_by INTEGER;
+         UPDATE delivery SET added_by = 1 WHERE predates_key AND first_sent_ms IS NULL;",
+    )?;
+    reseal::hide_again(db, None, &db.sealer.hider)
 }
 
 /// The data key of a file, with the stored key and the version that the file had when it was
@@ -152,7 +162,17 @@ fn migrate(db: Db<'_>, steps: &[Migration], version: u8) -> Result<(), KeyStoreE
     if db.prepare("PRAGMA foreign_key_check")?.exists([])? {
         return Err(KeyStoreError::Damaged { record: "foreign key" });
     }
+    db.execute_batch("CREATE TABLE IF NOT EXISTS needs_vacuum (unused INTEGER)")?;
     Ok(db.pragma_update(None, "user_version", version)?)
+}
+
+/// Rebuilds a file that was migrated, because unused parts of its pages still have old rows. The
+/// table that asks for this outlasts a crash.
+pub(super) fn vacuum_if_migrated(connection: &Connection) -> rusqlite::Result<()> {
+    if connection.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'needs_vacuum'")?.exists([])? {
+        connection.execute_batch("VACUUM; DROP TABLE IF EXISTS needs_vacuum")?;
+    }
+    Ok(())
 }
 
 /// Creates the tables. If there is a `secret`, also stores the data key, encrypted under it.

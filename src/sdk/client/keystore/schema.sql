@@ -1,4 +1,5 @@
--- Columns that end in "sealed" hold sealed blobs, and reseal.rs lists them. Times end in their unit.
+-- Columns that end in "sealed" hold sealed blobs, and reseal.rs lists them. It also lists the hidden
+-- columns, which have the names and keys of peers, and all else that would tell who they are. Times end in their unit.
 
 -- The data key, under a passphrase or a key that is kept elsewhere; no row in a store that lives in
 -- memory.
@@ -211,7 +212,11 @@ CREATE TABLE delivery (
     -- A device of the user has confirmed the message.
     user_has_it   INTEGER NOT NULL DEFAULT 0,
     -- The user's account key has changed since the message was written.
-    predates_key  INTEGER NOT NULL DEFAULT 0
+    predates_key  INTEGER NOT NULL DEFAULT 0,
+    -- The seq of the device list that the user's first receipt has named.
+    receipt_list  INTEGER,
+    -- The seq of the list that has added the device, if the message was sent under an earlier one.
+    added_by      INTEGER
 ) STRICT;
 
 CREATE INDEX delivery_message ON delivery (message);

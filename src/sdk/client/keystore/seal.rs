@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 
 use super::{
     KeyStoreError, SessionId,
+    hide::Hider,
     lock::{DATA_KEY, StoreKey, StoreSecret, decrypt, encrypt, lock, unlock},
 };
 use crate::protocol::packet::MessageId;
@@ -22,6 +23,8 @@ use crate::protocol::packet::MessageId;
 const SEALED: u8 = 1;
 
 const LABEL: &[u8] = b"Oncekey v1 record";
+
+pub(super) type Plaintext = Zeroizing<Vec<u8>>;
 
 /// Which record a blob belongs to.
 #[derive(Clone, Copy)]
@@ -105,6 +108,7 @@ impl Record<'_> {
 /// Seals and opens the blobs of one store.
 pub(super) struct Sealer {
     data_key: StoreKey,
+    pub(super) hider: Hider,
     #[cfg(test)]
     pub(super) opened_bytes: std::cell::Cell<usize>,
 }
@@ -112,6 +116,7 @@ pub(super) struct Sealer {
 impl Sealer {
     fn new(data_key: StoreKey) -> Self {
         Self {
+            hider: Hider::new(&data_key.to_bytes()),
             data_key,
             #[cfg(test)]
             opened_bytes: std::cell::Cell::default(),

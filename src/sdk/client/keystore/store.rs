@@ -12,7 +12,7 @@ use super::{
     clock::{self, StoredClock},
     db::Db,
     durability::{self, Durability},
-    reseal::SEALED_COLUMNS,
+    reseal::{self, SEALED_COLUMNS},
     schema::{self, MIGRATIONS, Migrations, Unlocked},
     seal::Sealer,
 };
@@ -37,7 +37,8 @@ const STATEMENTS_CACHED: usize = 128;
 /// erased secret is overwritten in the file and gone from the log (`secure_delete`, then a
 /// checkpoint that truncates the log).
 ///
-/// Anyone who reads the file learns who the peers are, and how many handshakes there were and when.
+/// The names and keys of peers are encrypted too. Anyone who reads the file learns this device's
+/// address, how many peers it has, and when it has exchanged handshakes and messages with each.
 /// Erased secrets can survive in encrypted form: a file system or a flash translation layer may
 /// keep copies of overwritten blocks, and in rare cases SQLite leaves a copy of a row that it has
 /// moved. The store cannot tell by itself that its file was replaced by an older copy; see
@@ -135,6 +136,7 @@ impl SqliteKeyStore {
         for column in SEALED_COLUMNS {
             column.rewrite(db, &sealer, Ok)?;
         }
+        reseal::hide_again(db, Some(&db.sealer.hider), &sealer.hider)?;
         db.execute("INSERT OR REPLACE INTO lock (only, locked) VALUES (1, ?1)", [&locked])?;
         #[cfg(test)]
         self.crash(CrashPoint::BeforeCommit)?;
@@ -170,6 +172,9 @@ impl SqliteKeyStore {
         // Foreign keys stay off during migrations, which may rebuild tables.
         let unlocked = schema::prepare(&mut connection, secret, migrations)?;
         connection.execute_batch("PRAGMA foreign_keys = ON")?;
+        if let Err(error) = schema::vacuum_if_migrated(&connection) {
+            tracing::warn!(%error, "the key store has old rows in unused space until it is next opened");
+        }
 
         let store = Self {
             connection: Mutex::new(Some(connection)),

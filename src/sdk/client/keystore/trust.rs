@@ -16,7 +16,7 @@ use rusqlite::{Params, params};
 
 use super::{
     KeyStoreError, SqliteKeyStore,
-    db::{Db, blob, int, user_of},
+    db::{Db, blob, int},
     new_devices::extend_deliveries,
     queues::Tx,
     seal::Record,
@@ -33,7 +33,8 @@ const TRUST: &str = "trust record";
 pub(super) const END_SESSION: &str =
     "UPDATE session SET ended = 1, peer_confirmed = 0, sealed = NULL,
      ratchet_sealed = NULL, first_message = NULL, skipped_s = NULL";
-pub(super) const WITH_PEER: &str = "peer_user = ?1 AND peer_device = ?2 AND peer_identity = ?3";
+pub(super) const WITH_PEER: &str =
+    "peer_user = CAST(?1 AS BLOB) AND peer_device = ?2 AND peer_identity = ?3";
 
 impl SqliteKeyStore {
     pub(crate) fn trust(&self, user: &UserId) -> Result<TrustRecord> {
@@ -90,12 +91,12 @@ impl SqliteKeyStore {
     pub(crate) fn users_awaiting_log(&self, limit: u32) -> Result<Vec<UserId>> {
         let sql =
             "SELECT user FROM trust WHERE log_checked_ms NOT NULL ORDER BY log_checked_ms LIMIT ?1";
-        self.read(|db| db.rows(sql, [limit], |row| user_of(row, 0, TRUST)))
+        self.read(|db| db.rows(sql, [limit], |row| db.reveal_name(row, 0, TRUST)))
     }
 }
 
 pub(super) fn read(db: Db<'_>, user: &UserId) -> Result<TrustRecord> {
-    if let Some(stored) = select(db, "user = ?1", [user.as_str()])?.pop() {
+    if let Some(stored) = select(db, "user = ?1", [db.hide_name(user)])?.pop() {
         return Ok(stored);
     }
     Ok(match tombstone::read(db, user)? {
@@ -109,9 +110,9 @@ pub(super) fn select(
     condition: &str,
     parameters: impl Params,
 ) -> Result<Vec<TrustRecord>> {
-    let sql = format!("SELECT user, sealed FROM trust WHERE {condition} ORDER BY user");
-    db.rows(&sql, parameters, |row| {
-        let user = user_of(row, 0, TRUST)?;
+    let sql = format!("SELECT user, sealed FROM trust WHERE {condition}");
+    let mut records = db.rows(&sql, parameters, |row| {
+        let user = db.reveal_name(row, 0, TRUST)?;
         let sealed = blob(row, 1, TRUST)?;
         if let Some(record) = db.trust_cache.get(&user, sealed) {
             return Ok(record);
@@ -122,7 +123,9 @@ pub(super) fn select(
             serde_json::from_slice(&json).map_err(|_| KeyStoreError::Damaged { record: TRUST })?;
         db.trust_cache.insert(user, sealed, &record);
         Ok(record)
-    })
+    })?;
+    records.sort_by(|one, two| one.user().cmp(two.user()));
+    Ok(records)
 }
 
 /// Applies `evidence` to the trust record of `user`, and carries out all consequences.
@@ -172,7 +175,7 @@ pub(super) fn apply(
     // for.
     if user == me.user() && record.list().is_some() && record.list() != before.list() {
         let own_devices = Evidence::OwnDevices { before: &before, after: record };
-        for contact in db.rows("SELECT user FROM trust", [], |row| user_of(row, 0, TRUST))? {
+        for contact in db.rows("SELECT user FROM trust", [], |row| db.reveal_name(row, 0, TRUST))? {
             apply(db, me, &contact, own_devices, now)?;
         }
     }
@@ -225,7 +228,7 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
         BackgroundCheck::InTurn { last } => Some(int(last.0).max(1)),
     };
     db.prepare_cached(sql)?.execute(params![
-        record.user().as_str(),
+        db.hide_name(record.user()),
         record.is_known(),
         record.is_unsynced(),
         !record.events(EventFilter::New).is_empty(),
@@ -241,10 +244,9 @@ fn put(db: Db<'_>, record: &TrustRecord) -> Result<()> {
 /// ended.
 fn devices_with_sessions(db: Db<'_>, user: &UserId) -> Result<Vec<DeviceKey>> {
     let sql = "SELECT DISTINCT peer_device, peer_identity FROM session
-         WHERE peer_user = ?1 AND NOT ended ORDER BY 1, 2";
-    db.rows(sql, [user.as_bytes()], |row| {
-        let key = db.identity_cache.decode(blob(row, 1, "session")?);
-        Ok((DeviceId(row.get(0)?), key.ok_or(KeyStoreError::Damaged { record: "session" })?))
+         WHERE peer_user = CAST(?1 AS BLOB) AND NOT ended ORDER BY 1, 2";
+    db.rows(sql, [db.hide_name(user)], |row| {
+        Ok((DeviceId(row.get(0)?), db.reveal_key(row, 1, "session")?))
     })
 }
 
@@ -257,7 +259,7 @@ fn retire_sessions(db: Db<'_>, user: &UserId, key: &DeviceKey, now: TimestampMs)
     let (device, identity) = key;
     let sql =
         format!("UPDATE session SET retired_ms = ?4 WHERE {WITH_PEER} AND retired_ms IS NULL");
-    let values = params![user.as_bytes(), device.0, identity.to_tagged_bytes(), int(now.0)];
+    let values = params![db.hide_name(user), device.0, db.hide_key(identity), int(now.0)];
     db.prepare_cached(&sql)?.execute(values)?;
     Ok(())
 }
@@ -269,9 +271,9 @@ fn update_sessions(
     (device, identity): &DeviceKey,
 ) -> Result<()> {
     db.prepare_cached(sql)?.execute(params![
-        user.as_bytes(),
+        db.hide_name(user),
         device.0,
-        identity.to_tagged_bytes()
+        db.hide_key(identity)
     ])?;
     Ok(())
 }

@@ -84,9 +84,8 @@ pub struct Message {
     pub device: DeviceId,
     /// How well the keys of `from` are verified at the time when the inbox is read.
     pub verification: Verification,
-    /// Whether the keys of `from` are [unconfirmed](ContactInfo::is_unconfirmed), or the message
-    /// was read with a device list [that was too old](crate::Config::max_list_age). Mark such a
-    /// message in the user interface, because the servers or a removed device may have forged it.
+    /// Whether the keys of `from` are [unconfirmed](ContactInfo::is_unconfirmed). Mark such a
+    /// message in the user interface, because the servers may have forged it.
     pub is_unconfirmed: bool,
     /// The recipients, if the local user sent the message from another device. A message from
     /// anybody else lists only the local user, because recipients do not learn of each other.
@@ -106,7 +105,7 @@ debug_only!(Message { number });
 ///
 /// Usually the user wrote it shortly before giving the device up. But the device may have been
 /// stolen, so **show it with a warning, and let no bot act on it.** It has changed no trust and no
-/// setting. Such messages are read for 30 days after this device has learned of the removal.
+/// setting. Such messages are read for 30 days after the device has departed.
 #[derive(Clone)]
 pub struct FormerDeviceMessage {
     /// See [`Message::id`]. Do not let it edit or delete an ordinary message.

@@ -187,11 +187,12 @@ impl Device {
         &self,
         current: Option<&PinnedDeviceList>,
         change: &ListChange,
+        now: TimestampMs,
     ) -> Result<Option<PinnedDeviceList>, DeviceListRefused> {
         let Some(account) = self.account() else {
             return Ok(None);
         };
-        PinnedDeviceList::sign_next(self.address(), &account, current, change)
+        PinnedDeviceList::sign_next(self.address(), &account, current, change, now.to_seconds())
     }
 
     /// The public keys that the trust rules need of this device.

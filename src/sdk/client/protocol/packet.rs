@@ -18,12 +18,11 @@
 use std::time::Duration;
 
 use oncekey_trust::{
-    MessageDigest, Statements,
-    protocol::{PairingProof, SessionId, SharedAccessKey, encoding::encode},
+    Statements,
+    protocol::{PairingProof, SessionId, SharedAccessKey},
 };
 use oncekey_types::{AccessKey, Seq, TimestampMs, UserId};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 /// The associated data of a messenger's handshakes, which keeps them apart from those of other
 /// applications.
@@ -60,7 +59,7 @@ pub(crate) struct Transmission {
 pub(crate) struct Packet {
     pub(crate) version: u8,
     /// The `seq` of the device list of the sender's user. A recipient who has pinned an older list
-    /// stops relying on it.
+    /// stops relying on it. With a receipt, it also says which devices may still get the message.
     pub(crate) list: Seq,
     /// The access key of the sender's user, for that user's contacts and other devices.
     pub(crate) access_key: Option<AccessKey>,
@@ -97,8 +96,8 @@ pub(crate) enum Body {
     /// The sender has logged out. This gets no reply, and counts only while the sender is not
     /// registered on the servers.
     Logout {
-        /// The [digests](Payload::digest) of the messages that the recipient has not confirmed.
-        messages: Vec<MessageDigest>,
+        /// Always empty, and ignored. Version 0.1.0 has put hashes of messages here.
+        unused: Vec<[u8; 16]>,
     },
 }
 
@@ -151,13 +150,6 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
-    /// Identifies what the sender has written, whichever transmission brings it.
-    pub(crate) fn digest(&self) -> MessageDigest {
-        let written = encode(&(self.id, &self.content, &self.sync, self.sent_at));
-        let hash: [u8; 32] = Sha256::digest(&*written).into();
-        std::array::from_fn(|index| hash[index])
-    }
-
     /// Returns a copy without the sync message, for a recipient, who must not learn of the other
     /// recipients.
     pub(crate) fn without_sync(&self) -> Self {

@@ -4,22 +4,28 @@
 //! sequence number. A direct successor must also contain the hash of the pinned list. If this
 //! device has missed lists in between, it cannot check the hash chain, and relies on the signature
 //! alone.
+//!
+//! A list also names the devices that have *departed*. So a reader who has never seen a device can
+//! still tell its last messages from an impostor's.
 
 use oncekey_tlog::{Listed, ProofError};
 use oncekey_types::{
-    DeviceId, Seq, UserId,
+    DeviceId, Seq, UnixSeconds, UserId,
     key::{DeviceList as WireList, IdentityKey},
 };
 use oncekey_x3dh::{
     Address,
     device_list::{
-        DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice, SuccessionError,
-        VerifiedDeviceList,
+        DEPARTED_MAX, DepartedDevice, DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice,
+        SuccessionError, VerifiedDeviceList,
     },
     keys::{AccountKeyPair, AccountPublic, IdentityPublic, KeyError, Signature},
 };
 
 use super::wire;
+
+/// For how many seconds new lists go on naming a device that has left: the lifetime of a message.
+const DEPARTED_FOR_S: u64 = 30 * 24 * 60 * 60;
 
 /// Why this device does not accept what servers show about a user's devices.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -73,9 +79,14 @@ pub struct PinnedDeviceList {
     account: AccountPublic,
     list: VerifiedDeviceList,
     signature: Signature,
+    departed: Vec<DepartedDevice>,
 }
 
 impl PinnedDeviceList {
+    fn new(account: AccountPublic, list: VerifiedDeviceList, signature: Signature) -> Self {
+        Self { account, departed: list.list().departed(), list, signature }
+    }
+
     /// Parses a list from a server, and verifies its signature under the account key that comes
     /// with it. Whether that key is trusted is not checked here.
     ///
@@ -96,7 +107,7 @@ impl PinnedDeviceList {
         if list.list().user() != user.as_bytes() {
             return Err(DeviceListRefused::UserMismatch);
         }
-        Ok(Self { account, list, signature })
+        Ok(Self::new(account, list, signature))
     }
 
     /// The list as it is sent.
@@ -134,6 +145,22 @@ impl PinnedDeviceList {
         self.devices().iter().any(|listed| listed.device == device && listed.identity == *identity)
     }
 
+    /// The devices that the list names as departed.
+    #[doc(hidden)]
+    pub fn departed(&self) -> &[DepartedDevice] {
+        &self.departed
+    }
+
+    pub(crate) fn has_departed(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
+        self.departed.iter().any(|departed| departed.is(device, identity))
+    }
+
+    /// Whether the list has this device, and does not name it as departed.
+    #[doc(hidden)]
+    pub fn has_current(&self, device: DeviceId, identity: &IdentityPublic) -> bool {
+        self.has(device, identity) && !self.has_departed(device, identity)
+    }
+
     /// Like [`has`](Self::has), for a key that is not parsed.
     #[doc(hidden)]
     pub fn has_on_wire(&self, device: DeviceId, key: &IdentityKey) -> bool {
@@ -149,6 +176,27 @@ impl PinnedDeviceList {
             seq: self.seq(),
             hash: self.list.list().hash().0.into(),
         }
+    }
+
+    /// Whether this list, of a new account key, can belong to the account that had these `devices`
+    /// and this `old` list. A reset names the old devices, and the next owner of a name does not.
+    pub(crate) fn may_continue(
+        &self,
+        mut devices: impl Iterator<Item = (DeviceId, IdentityPublic)>,
+        old: Option<&Self>,
+    ) -> bool {
+        if devices.any(|(id, key)| self.has(id, &key) || self.has_departed(id, &key)) {
+            return true;
+        }
+
+        // A list of version 0.1.0 names nobody, so only its place in the chain can tell.
+        let follows = |old: &Self| {
+            matches!(
+                self.list.check_successor_of(&old.list),
+                Ok(()) | Err(SuccessionError::Gap { .. })
+            )
+        };
+        !self.list.list().has_departures() && self.seq() > Seq(1) && old.is_none_or(follows)
     }
 
     /// Checks that this list may take the place of `pinned`.
@@ -172,6 +220,8 @@ pub enum ListChange {
     Add(Box<ListedDevice>),
     /// Removes the device.
     Remove(DeviceId),
+    /// Names the device as departed, but keeps it listed, so that its decisions stay in effect.
+    LogOut(Box<ListedDevice>),
     /// Replaces the account key by one that this device holds, and lists only this device.
     AccountKeyReset(Box<ListedDevice>),
 }
@@ -180,27 +230,28 @@ impl ListChange {
     /// Whether `current` already reflects this change.
     #[doc(hidden)]
     pub fn is_done(&self, current: &PinnedDeviceList) -> bool {
-        self.is_done_in(current.list.list().devices())
-    }
-
-    fn is_done_in(&self, devices: &[ListedDevice]) -> bool {
         match self {
-            Self::Add(wanted) | Self::AccountKeyReset(wanted) => devices.iter().any(|listed| {
-                listed.device == wanted.device
-                    && listed.identity == wanted.identity
-                    && listed.authentication == wanted.authentication
-            }),
-            Self::Remove(device) => devices.iter().all(|listed| listed.device != *device),
+            Self::Add(wanted) | Self::AccountKeyReset(wanted) => {
+                let is_same = |listed: &ListedDevice| {
+                    listed.device == wanted.device && listed.authentication == wanted.authentication
+                };
+                current.has_current(wanted.device, &wanted.identity)
+                    && current.devices().iter().any(is_same)
+            }
+            Self::Remove(device) => current.devices().iter().all(|listed| listed.device != *device),
+            Self::LogOut(left) => !current.has_current(left.device, &left.identity),
         }
     }
 
-    fn apply(&self, devices: &mut Vec<ListedDevice>) {
+    fn apply(&self, devices: &mut Vec<ListedDevice>, departed: &mut Vec<DepartedDevice>) {
         match self {
             Self::Add(wanted) | Self::AccountKeyReset(wanted) => {
                 devices.retain(|listed| listed.device != wanted.device);
                 devices.push(**wanted);
+                departed.retain(|earlier| !earlier.is(wanted.device, &wanted.identity));
             }
             Self::Remove(device) => devices.retain(|listed| listed.device != *device),
+            Self::LogOut(_) => {}
         }
     }
 }
@@ -219,10 +270,17 @@ impl PinnedDeviceList {
         account: &AccountKeyPair,
         current: Option<&Self>,
         change: &ListChange,
+        now: UnixSeconds,
     ) -> Result<Option<Self>, DeviceListRefused> {
         let is_other_account = current.is_some_and(|current| current.account != *account.public());
-        if is_other_account && !matches!(change, ListChange::AccountKeyReset(_)) {
-            return Err(DeviceListRefused::AccountChanged);
+        let is_done = match (current, change) {
+            (_, ListChange::AccountKeyReset(_)) if is_other_account => false,
+            _ if is_other_account => return Err(DeviceListRefused::AccountChanged),
+            (Some(current), _) => change.is_done(current),
+            (None, _) => matches!(change, ListChange::Remove(_) | ListChange::LogOut(_)),
+        };
+        if is_done {
+            return Ok(None);
         }
 
         // A reset of the account key continues the hash chain too, but keeps none of the devices.
@@ -230,16 +288,45 @@ impl PinnedDeviceList {
         let seq = previous.map_or(Seq(1), |list| Seq(list.seq().0.saturating_add(1)));
         let prev_hash = previous.map_or(FIRST_PREV_HASH, |list| list.hash());
         let listed = previous.map_or(&[][..], |list| list.devices());
-
         let mut devices = if is_other_account { Vec::new() } else { listed.to_vec() };
-        if change.is_done_in(&devices) {
-            return Ok(None);
+        let mut departed = current.map_or(Vec::new(), |current| current.departed.clone());
+        change.apply(&mut devices, &mut departed);
+
+        let stays = |device, identity: &IdentityPublic| {
+            devices.iter().any(|listed| listed.device == device && listed.identity == *identity)
+        };
+        for old @ &ListedDevice { device, identity, .. } in listed {
+            let leaves = !stays(device, &identity) || *change == ListChange::LogOut((*old).into());
+            if leaves && !departed.iter().any(|earlier| earlier.is(device, &identity)) {
+                departed.push(DepartedDevice { device, identity, left_at: now });
+            }
         }
-        change.apply(&mut devices);
+
+        // The first entry outlasts the 30 days. After a reset, that is the old first device, by
+        // which a contact who has long been away tells the reset from a new owner of the name.
+        let old_first = listed.iter().min_by_key(|old| old.added_at).filter(|_| is_other_account);
+        let first =
+            old_first.map(|old| old.identity).or(departed.first().map(|left| left.identity));
+        departed.retain_mut(|left| {
+            // A reset copies what the thief of the old key may have written.
+            left.left_at = left.left_at.min(now);
+            let is_recent = now.0 - left.left_at.0 < DEPARTED_FOR_S;
+            is_recent || stays(left.device, &left.identity) || Some(left.identity) == first
+        });
+
+        // A full list drops its oldest entries, except the first and those that are still listed.
+        departed.sort_by_key(|left| Some(left.identity) != first);
+        while departed.len() > DEPARTED_MAX
+            && let Some(oldest) =
+                departed[1..].iter().position(|left| !stays(left.device, &left.identity))
+        {
+            departed.remove(oldest + 1);
+        }
 
         let list = DeviceList::new(signer, seq, prev_hash, devices)?;
+        let list = if previous.is_some() { list.with_departed(&departed) } else { list };
         let signature = list.sign(account);
         let list = list.verify(account.public(), &signature).map_err(DeviceListError::from)?;
-        Ok(Some(Self { account: *account.public(), list, signature }))
+        Ok(Some(Self::new(*account.public(), list, signature)))
     }
 }

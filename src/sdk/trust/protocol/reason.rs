@@ -38,8 +38,8 @@ pub enum Reason {
     #[error("the recipient has no usable keys on the servers, and must log in or come online")]
     NoKeys,
     /// The user has rotated the access key or no longer exists, and `Config::token_fallback` is
-    /// off. The new key may be in the mailbox; if it does not come, get a new contact code or call
-    /// `allow_identified_lookup`.
+    /// off. Messages in both directions wait. The new key may be in the mailbox; if it does not
+    /// come, get a new contact code or call `allow_identified_lookup`.
     #[error(
         "the servers refuse the user's access key; get a new contact code, or allow an identified \
          lookup"
@@ -79,12 +79,12 @@ pub enum Reason {
     #[error("the message is damaged, or needs a newer version of the application")]
     NewerVersion,
     /// The servers no longer have the account of a known user: it was erased, or an operator has
-    /// removed all its devices. The message waits, because the user may register again.
+    /// removed all its devices. Whoever registers the name next does not get the message.
     #[error("the recipient's account no longer exists")]
     AccountGone,
     /// The user's account key has changed since the message was written, and
-    /// `Config::carry_over_messages` is off. Send it again, with a new id, if the holder of the new
-    /// key may read it.
+    /// `Config::carry_over_messages` is off, or the new key does not continue the old account. Send
+    /// it again, with a new id, if the holder of the new key may read it.
     #[error("the recipient's keys have changed since the message was written")]
     AccountChanged,
 }
@@ -95,7 +95,7 @@ impl Reason {
     /// soon.
     #[doc(hidden)]
     pub fn longest_pause(self, waited: Duration) -> Duration {
-        let is_gone = matches!(self, Self::NoKeys | Self::AccountGone | Self::AccessKeyRefused);
+        let is_gone = matches!(self, Self::NoKeys | Self::AccessKeyRefused);
         if is_gone && waited >= DAY { DAY } else { HOUR }
     }
 
@@ -107,7 +107,6 @@ impl Reason {
                 | Self::Unconfirmed
                 | Self::Undecided
                 | Self::NoKeys
-                | Self::AccountGone
                 | Self::AccessKeyRefused
                 | Self::AwaitingOwnDevice
         )

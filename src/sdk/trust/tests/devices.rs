@@ -78,26 +78,44 @@ fn logout() {
 
         // Neither the device's word nor that of the servers is enough.
         let mut alice = Scene::pinned(&bob);
-        alice.apply(Evidence::Logout(&device, &[])).unwrap();
+        alice.apply(Evidence::Logout(&device)).unwrap();
         assert_eq!(alice.check(&device), Ok(()));
         alice.answer(bob.shown()).unwrap();
         alice.answer(without_device).unwrap();
         assert_eq!(alice.check(&device), Err(Reason::NoKeys));
         assert_eq!(alice.events(), NO_EVENTS);
 
-        alice.apply(Evidence::Logout(&device, &[[1; 16]])).unwrap();
+        alice.apply(Evidence::Logout(&device)).unwrap();
         assert_eq!(alice.events(), [format!("-{id}")]);
         assert_eq!([alice.check(&device), alice.read(&device)], [Err(reason), Ok(())]);
         alice.acknowledge();
         alice.pass(61 * MINUTE);
         alice.answer(bob.without_quorum()).unwrap();
-        let is_later = |digest| alice.gate().is_after_logout(device.device, || [digest; 16]);
-        assert_eq!((alice.read(&device), is_later(1), is_later(2)), (Ok(()), false, true));
+        assert_eq!(alice.read(&device), Ok(()));
 
         alice.apply(Evidence::Restored).unwrap();
         alice.answer(bob.shown()).unwrap();
         assert_eq!(alice.events(), [format!("+{id}")]);
         assert_eq!(alice.check(&device), Ok(()));
+    }
+}
+
+#[test]
+fn departed() {
+    for is_removed in [false, true] {
+        let mut bob = Account::new("bob");
+        let laptop = bob.add(2);
+        let listed = *bob.list.devices().last().unwrap();
+        let logout = ListChange::LogOut(Box::new(listed));
+        bob.change(&if is_removed { ListChange::Remove(listed.device) } else { logout });
+
+        // Alice has never seen a list on which the laptop was in use.
+        let alice = Scene::pinned(&bob);
+        assert_eq!([alice.check(&laptop), alice.read(&laptop)], [Err(Reason::NotListed); 2]);
+        assert_eq!(alice.gate().departure_of(laptop.device, laptop.fingerprint()), Some(START));
+
+        bob.change(&ListChange::Add(Box::new(listed)));
+        assert_eq!(Scene::pinned(&bob).read(&laptop), Ok(()));
     }
 }
 
@@ -196,7 +214,7 @@ fn own_device_removed() {
         alice.change(&ListChange::Add(Box::new(laptop.me.listed(laptop.now))));
         let mut own = Scene::pinned(&alice);
         if has_logged_out {
-            own.apply(Evidence::Logout(&alice.peer(2), &[])).unwrap();
+            own.apply(Evidence::Logout(&alice.peer(2))).unwrap();
         }
         alice.add(2);
         let after = &Scene::pinned(&alice).record;

@@ -37,7 +37,7 @@ fn a_missed_removal_does_not_pass_for_a_logout() {
     let mut alice = Account::new("alice");
     alice.change(&ListChange::Add(Box::new(thief.me.listed(thief.now))));
     let mut own = Scene::pinned(&alice);
-    own.apply(Evidence::Logout(&alice.peer(2), &[])).unwrap();
+    own.apply(Evidence::Logout(&alice.peer(2))).unwrap();
     alice.remove(2);
     alice.add(2);
 

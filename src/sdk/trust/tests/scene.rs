@@ -22,6 +22,7 @@ use crate::{
     *,
 };
 
+pub(super) const START: TimestampMs = TimestampMs(1_790_000_000_000);
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 pub(super) const DAY: Duration = MINUTE.saturating_mul(24 * 60);
 /// Stands for the token among the versions of access keys.
@@ -79,7 +80,9 @@ impl Device {
     ) -> PinnedDeviceList {
         let address = Address::new(&self.user, self.id);
         let account = self.account.as_ref().unwrap();
-        PinnedDeviceList::sign_next(&address, account, current, change).unwrap().unwrap()
+        PinnedDeviceList::sign_next(&address, account, current, change, START.to_seconds())
+            .unwrap()
+            .unwrap()
     }
 }
 
@@ -195,7 +198,7 @@ impl Scene {
                 token_fallback: true,
                 max_list_age: 7 * DAY,
             },
-            now: TimestampMs(1_790_000_000_000),
+            now: START,
             sessions: Vec::new(),
             has_woken: false,
         }

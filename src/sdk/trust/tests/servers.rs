@@ -97,7 +97,7 @@ fn other_account() {
         &|alice| drop(alice.answer_after_restore(bob.shown())),
         &|alice| drop(alice.answer(bob.with_proof(Some(&bob), 9))),
         &|alice| drop(alice.answer(bob.without_list())),
-        &|alice| alice.fail(LookupFailure::UnknownUser),
+        &|alice| alice.fail(LookupFailure::UnknownUser(None)),
         &|alice| alice.apply(Evidence::Restored).unwrap(),
         &|alice| alice.remove_other_devices(),
         &|alice| {
@@ -147,7 +147,7 @@ fn stale_answer() {
     assert_eq!(alice.events(), NO_EVENTS);
     assert_eq!(alice.check(&bob.peer(2)), Ok(()));
 
-    let late = Evidence::LookupFailed(LookupFailure::UnknownUser, alice.now, alice.policy);
+    let late = Evidence::LookupFailed(LookupFailure::UnknownUser(None), alice.now, alice.policy);
     alice.pass(MINUTE);
     alice.answer(bob.shown()).unwrap();
     alice.apply(late).unwrap();
@@ -163,7 +163,7 @@ fn stale_answer() {
 fn no_keys() {
     let bob = Account::new("bob");
     let denials: [&dyn Fn(&mut Scene); 2] =
-        [&|alice| alice.fail(LookupFailure::UnknownUser), &|alice| {
+        [&|alice| alice.fail(LookupFailure::UnknownUser(None)), &|alice| {
             drop(alice.answer(bob.without_list()))
         }];
     for deny in denials {
@@ -236,7 +236,7 @@ fn access_key_refused() {
     assert_eq!(alice.check(&phone), Err(Reason::AccessKeyRefused));
 
     alice.pass(8 * DAY);
-    assert_eq!(alice.read(&phone), Ok(()));
+    assert_eq!(alice.read(&phone), Err(Reason::AccessKeyRefused));
     assert_eq!(alice.gate().check_device(&phone, Traffic::Control), Ok(()));
 
     alice.decide(Decision::AllowIdentifiedLookup);
@@ -262,10 +262,10 @@ fn log_proof() {
         assert_eq!((alice.record.is_unconfirmed(), alice.level()), (is_unconfirmed, level));
 
         // Denying the user does not avoid the warning.
-        alice.fail(LookupFailure::UnknownUser);
+        alice.fail(LookupFailure::UnknownUser(None));
         assert_eq!(alice.record.awaits_log(), is_unconfirmed);
         alice.pass(DAY);
-        alice.fail(LookupFailure::UnknownUser);
+        alice.fail(LookupFailure::UnknownUser(None));
         assert_eq!(alice.events() == ["NoProof"], level != Logged);
 
         alice.answer(bob.with_proof(Some(&bob), 1)).unwrap();

@@ -13,7 +13,7 @@ use super::state::Transition;
 use crate::{
     events::Cause,
     evidence::{Header, Refusal},
-    former::{LOGOUT_MESSAGES_MAX, Logout, MessageDigest},
+    former::Logout,
     protocol::{Fingerprint, PairingProof, PeerDevice, PinnedDeviceList},
     record::{Announcement, Offer, TrustRecord},
     statements::{Basis, Choice, ListPosition, Register, Statements},
@@ -45,17 +45,13 @@ impl Transition<'_> {
     }
 
     /// Records the first announcement of a listed device that it has logged out.
-    pub(super) fn on_logout(&mut self, peer: &PeerDevice, messages: &[MessageDigest]) {
+    pub(super) fn on_logout(&mut self, peer: &PeerDevice) {
         if self.record.list_with(peer).is_none() {
             return;
         }
         let pin = &mut self.record.pin;
-        if pin.logouts.contains_key(&peer.device) {
-            return;
-        }
+        pin.logouts.entry(peer.device).or_insert(Logout { arrived: self.context.now });
 
-        let messages = messages.iter().take(LOGOUT_MESSAGES_MAX).copied().collect();
-        pin.logouts.insert(peer.device, Logout { arrived: self.context.now, messages });
         // A device counts as logged out once it has announced that and is missing from
         // `registered`. If no lookup has filled `registered` yet, the announcement alone would
         // suffice. So count the device as registered until the servers have been asked.

@@ -42,7 +42,7 @@ impl Transition<'_> {
             }
             Evidence::Decision(decision) => self.on_decision(decision)?,
             Evidence::Header(header) => self.on_header(header),
-            Evidence::Logout(peer, messages) => self.on_logout(peer, messages),
+            Evidence::Logout(peer) => self.on_logout(peer),
             Evidence::MessageShown => self.record.is_known = true,
             Evidence::SessionReplaced(peer) => self.raise_again(Cause::Session(peer.device)),
             Evidence::Statements { sender, statements, listed } => {

@@ -19,7 +19,7 @@
 //! | dispute | A proof conflicts with the *pinned* list. | messages to that contact wait |
 
 use oncekey_tlog::{Agreement, Listed, Proof};
-use oncekey_types::{Seq, TimestampMs};
+use oncekey_types::{Epoch, Seq, TimestampMs};
 use oncekey_x3dh::device_list::SuccessionError;
 
 use super::state::Transition;
@@ -68,7 +68,7 @@ impl Transition<'_> {
             Ok(()) if shown.has_quorum => self.mark_current(shown, claim.began),
             Ok(()) => self.mark_current_without_quorum(shown, claim.began, policy),
             Err(Refusal::List(DeviceListRefused::Disappeared)) => {
-                self.note_account_gone(claim.began)
+                self.note_account_gone(claim.began, claim.epoch)
             }
             Err(Refusal::List(DeviceListRefused::Behind { .. })) if !shown.has_quorum => {
                 self.note_failure(Reason::Unavailable);
@@ -100,7 +100,7 @@ impl Transition<'_> {
         }
 
         match failure {
-            LookupFailure::UnknownUser => self.note_account_gone(began),
+            LookupFailure::UnknownUser(epoch) => self.note_account_gone(began, epoch),
             LookupFailure::AccessKeyRefused => self.note_failure(Reason::AccessKeyRefused),
             // An outage does not overwrite the reason of an earlier failure.
             LookupFailure::NoReply | LookupFailure::Unavailable => {
@@ -378,7 +378,8 @@ impl Transition<'_> {
     }
 
     /// Records that the user had no account, and so no registered device, when the lookup `began`.
-    fn note_account_gone(&mut self, began: TimestampMs) {
+    fn note_account_gone(&mut self, began: TimestampMs, epoch: Option<Epoch>) {
+        self.record.pin.may_be_lost = self.record.predates_restore(epoch);
         self.record.pin.is_account_gone = true;
         self.record.pin.checked = Some(began);
         self.record.pin.registered.clear();

@@ -175,11 +175,17 @@ impl<'a> Transition<'a> {
     /// end if it is listed again, because it begins new ones when it is paired.
     fn update_former_devices(&mut self, list: &PinnedDeviceList) {
         for peer in self.record.devices() {
-            if !list.has(peer.device, &peer.identity) {
+            if !list.has_current(peer.device, &peer.identity) {
                 self.record.pin.logouts.remove(&peer.device);
+            }
+            if !list.has(peer.device, &peer.identity) {
                 self.note_departure(&peer, Departure::Removed(list.seq()));
             }
         }
+
+        let named = self.record.list().map_or(&[][..], PinnedDeviceList::departed).iter();
+        let returning = named.filter(|left| list.has_current(left.device, &left.identity));
+        self.ended_sessions.extend(returning.map(|left| (left.device, left.identity)));
 
         let former_devices = &mut self.record.former_devices;
         let is_listed = |former: &mut FormerDevice| list.has(former.device, &former.identity);
@@ -195,7 +201,8 @@ impl<'a> Transition<'a> {
 
         let sessions = self.context.sessions.iter();
         for key in sessions.filter(|(device, identity)| !list.has(*device, identity)) {
-            if former_devices.iter().any(|former| (former.device, former.identity) == *key) {
+            let is_former = |former: &FormerDevice| (former.device, former.identity) == *key;
+            if list.has_departed(key.0, &key.1) || former_devices.iter().any(is_former) {
                 self.retired_sessions.push(*key);
             } else {
                 self.ended_sessions.push(*key);

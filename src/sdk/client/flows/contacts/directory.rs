@@ -90,13 +90,17 @@ impl<'a> Directory<'a> {
             let began = self.core.now();
 
             // A stale list is signed too, and the trust record refuses one that is older than ours.
-            let get = |credentials| {
-                Call::new(Method::Get, path::user(user), Bytes::new(), credentials).allowing_stale()
+            // A rate limit on an access key ends the call at once, with or without a fallback.
+            let get = |credentials| Call {
+                has_fallback: matches!(credentials, Credentials::AccessKey(_)),
+                ..Call::new(Method::Get, path::user(user), Bytes::new(), credentials)
+                    .allowing_stale()
             };
+            let is_anonymous = lookups.iter().all(|lookup| lookup.access_key().is_some());
             let (lookup, response) = match self.call::<User>(lookups, get, on_refusal).await {
                 Ok(answered) => answered,
                 Err(error) => {
-                    self.note_failure(user, &error, began).await?;
+                    self.note_failure(user, &error, began, is_anonymous).await?;
                     return Err(error);
                 }
             };
@@ -136,7 +140,8 @@ impl<'a> Directory<'a> {
         for lookup in lookups {
             let key = lookup.access_key();
             let mut call = request(key.map_or(Credentials::Token, Credentials::AccessKey));
-            call.has_fallback = key.is_some() && may_use_token;
+            let has_fallback = key.is_some() && may_use_token;
+            call.has_fallback |= has_fallback;
             let error = match self.core.transport.call(&call).await {
                 Ok(response) => return Ok((lookup, response)),
                 Err(error) => error,
@@ -148,7 +153,7 @@ impl<'a> Directory<'a> {
             {
                 on_refusal(key);
                 self.apply(&user, lookup, |lookup| Evidence::KeyRefused(lookup)).await?;
-            } else if call.has_fallback && error.is_rate_limit() {
+            } else if has_fallback && error.is_rate_limit() {
                 self.apply(&user, lookup, |lookup| Evidence::KeyRateLimited(lookup)).await?;
             } else {
                 return Err(error.into());
@@ -162,13 +167,19 @@ impl<'a> Directory<'a> {
         user: &UserId,
         error: &ListError,
         began: TimestampMs,
+        is_anonymous: bool,
     ) -> Result<(), KeyStoreError> {
         // A malformed path means that no user can have such a name.
         let no_such_user = [Code::UnknownUser, Code::MalformedPath];
         let failure = match error {
             ListError::NoAccessKey => LookupFailure::AccessKeyRefused,
             ListError::Call(error) if is_refused_with(error, &no_such_user) => {
-                LookupFailure::UnknownUser
+                LookupFailure::UnknownUser(self.core.transport.epoch())
+            }
+            // A stolen device has the access key too, and could use up its limit to hide its
+            // removal. So that must not pass for an outage, in which the pinned list stays in use.
+            ListError::Call(error) if is_anonymous && error.is_rate_limit() => {
+                LookupFailure::AccessKeyRefused
             }
             ListError::Call(error) if !error.has_reply() => LookupFailure::NoReply,
             _ => LookupFailure::Unavailable,

@@ -47,9 +47,9 @@ impl Publisher {
         one_time_prekeys: usize,
     ) -> Result<Option<TimestampMs>, WriteError> {
         let writer = self.writer().await?;
-        reset::free_device_id(&self.core).await?;
+        let old_list = reset::remove_old_devices(&self.core).await?;
         registration::publish(&writer, one_time_prekeys, Listing::Unchanged).await?;
-        reset::advance(&self.core).await
+        reset::advance(&self.core, old_list).await
     }
 
     pub(crate) async fn add_paired(
@@ -190,11 +190,12 @@ impl Publisher {
                 return Err(WriteError::NoAccountKey);
             }
 
-            let next = match core.device.next_device_list(current.as_ref(), change) {
-                // The user has accepted an account key that this device does not have.
-                Err(DeviceListRefused::AccountChanged) => return Err(WriteError::NoAccountKey),
-                next => next.map_err(ListError::from)?,
-            };
+            let next =
+                match core.device.next_device_list(current.as_ref(), change, core.servers_time()) {
+                    // The user has accepted an account key that this device does not have.
+                    Err(DeviceListRefused::AccountChanged) => return Err(WriteError::NoAccountKey),
+                    next => next.map_err(ListError::from)?,
+                };
             // There is no next list only if a device is to be removed and the user has no list.
             let next = next.ok_or(ListError::from(DeviceListRefused::Disappeared))?;
 

@@ -190,11 +190,11 @@ pub(super) async fn remove_registration(core: &Core, device: DeviceId) -> Result
     }
 }
 
-/// Removes the installation that has this device's id. It has other keys, so the request has only
-/// the token.
-pub(super) async fn remove_earlier_installation(core: &Core) -> Result<(), CallError> {
+/// Removes a device before a reset of the account key. This device has no right to do so yet, so
+/// the request has only the token.
+pub(super) async fn remove_with_token(core: &Core, device: DeviceId) -> Result<(), CallError> {
     let remove = |time| {
-        let path = path::remove_device(core.user(), core.address().device(), time);
+        let path = path::remove_device(core.user(), device, time);
         Call::new(Method::Delete, path, Bytes::new(), Credentials::Token)
     };
     let corrected = [Code::ClockSkew, Code::StaleWrite];

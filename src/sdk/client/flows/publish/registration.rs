@@ -222,7 +222,7 @@ async fn register_if_lost(writer: &Writer<'_>) -> Result<bool, WriteError> {
         _ => shown.as_ref().or(pinned.as_ref()),
     };
 
-    let is_listed = |list: &PinnedDeviceList| list.list().lists(core.address(), core.identity());
+    let is_listed = |list: &PinnedDeviceList| core.is_on(list);
     if let Some(newest) = newest.filter(|list| !is_listed(list)) {
         // The newest list lacks this device. If our pinned list still has it, store the removal.
         // Otherwise a later rollback could hide the newer list, and this device would register

@@ -3,12 +3,15 @@
 //! The new key is stored beside the old key before any server sees it. The old key stays in use
 //! until the servers have accepted a list that the new key has signed, so a reset that is refused
 //! or interrupted loses nothing.
+//!
+//! The old devices are removed first, unless the operator gives them time to object. So a stolen
+//! one cannot remove this device while it is not listed yet.
 
 use std::{sync::Arc, time::Duration};
 
 use oncekey_api::keys::KeyCounts;
 use oncekey_http::CallError;
-use oncekey_trust::protocol::{ListChange, PinnedDeviceList};
+use oncekey_trust::protocol::{ListChange, PinnedDeviceList, wire};
 use oncekey_types::{TimestampMs, limits};
 use oncekey_x3dh::keys::AccountKeyPair;
 
@@ -22,46 +25,83 @@ use crate::{
 /// this long afterwards, the next call counts as a retry and does not begin another reset.
 const RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Removes an earlier installation under this device's id, such as the one on the lost phone. The
-/// servers refuse that if it must be able to object, or if the token lacks the scope for a reset.
-pub(super) async fn free_device_id(core: &Core) -> Result<(), WriteError> {
-    if !status::is_replaced(core).await? {
-        return Ok(());
-    }
+/// Removes all other installations, and returns the list that the servers had. They refuse that if
+/// those devices must be able to object, or if the token lacks the scope for a reset. Such a
+/// refusal is an error only for an installation that has this device's id.
+pub(super) async fn remove_old_devices(
+    core: &Core,
+) -> Result<Option<PinnedDeviceList>, WriteError> {
+    let Some(user) = status::unchecked_own_user(core).await? else { return Ok(None) };
+    let list = own_list::parse(core, &user)?;
 
-    match own_list::remove_earlier_installation(core).await {
-        Err(CallError::Refused { .. }) => Err(WriteError::Replaced),
-        removed => Ok(removed?),
+    // The servers check the scope only if they ask for tokens, and the account has a list. Once the
+    // reset has taken effect, other devices may be newly paired.
+    let is_checked = core.transport.has_tokens() && list.is_some();
+    let may_remove_others = is_checked && !is_retry_of_finished_reset(core, list.as_ref()).await?;
+
+    for shown in &user.devices {
+        let has_own_id = shown.device == core.address().device();
+        let is_this_device = has_own_id && shown.identity_key == wire::identity(core.identity());
+        if is_this_device || !(has_own_id || may_remove_others) {
+            continue;
+        }
+        match own_list::remove_with_token(core, shown.device).await {
+            Err(CallError::Refused { .. }) if has_own_id => return Err(WriteError::Replaced),
+            Err(CallError::Refused { .. }) => {}
+            removed => removed?,
+        }
     }
+    Ok(list)
 }
 
 /// Begins or continues a reset. Returns `None` if it is complete, and otherwise the end of the
 /// waiting period in which the user's other devices can cancel it.
-pub(super) async fn advance(core: &Core) -> Result<Option<TimestampMs>, WriteError> {
-    // We need not trust this list. A reset keeps none of its devices, and only continues its
-    // sequence number and hash chain.
-    let shown = own_list::unchecked(core).await?;
-    if !is_retry_of_finished_reset(core, shown.as_ref()).await? {
-        // If a reset has already begun, the key store returns its key and ignores the new one.
-        let next = AccountKeyPair::generate(&mut os_random());
-        let next = core.run_on_store(move |store| store.begin_reset(next)).await?;
-
-        let change = ListChange::AccountKeyReset(Box::new(core.listed()));
-        let previous = predecessor(shown, own_list::pinned(core).await?, &next);
-        let list = PinnedDeviceList::sign_next(core.address(), &next, previous.as_ref(), &change);
-        // `sign_next` returns `None` if the servers already have the new list, because an earlier
-        // call has uploaded it and lost the reply. Send that same list again.
-        let list = list.map_err(ListError::from)?.or(previous).ok_or(WriteError::Contradicted)?;
-
-        if let Some(valid_from) = own_list::send(core, &list).await? {
-            return Ok(Some(valid_from));
+///
+/// The new list follows `old_list` if the servers have dropped that with the last old device.
+pub(super) async fn advance(
+    core: &Core,
+    old_list: Option<PinnedDeviceList>,
+) -> Result<Option<TimestampMs>, WriteError> {
+    // The thief of the old key can still sign lists, but the servers limit their rate.
+    for _ in 0..limits::WRITE_ATTEMPTS_MAX {
+        // We need not trust this list. A reset continues its chain, and names its devices as
+        // departed.
+        let shown = own_list::unchecked(core).await?.or(old_list.clone());
+        if !is_retry_of_finished_reset(core, shown.as_ref()).await? {
+            let (next, list) = sign_new_list(core, shown).await?;
+            match own_list::send(core, &list).await {
+                Ok(None) => finish(core, next, list).await?,
+                Ok(valid_from) => return Ok(valid_from),
+                Err(error) if own_list::is_out_of_date(&error) => continue,
+                Err(error) => return Err(error.into()),
+            }
         }
-        finish(core, next, list).await?;
-    }
 
-    remove_unlisted_devices(core).await?;
-    core.run_on_store(|store| store.forget_reset()).await?;
-    Ok(None)
+        remove_unlisted_devices(core).await?;
+        core.run_on_store(|store| store.forget_reset()).await?;
+        return Ok(None);
+    }
+    Err(WriteError::OutOfDate { attempts: limits::WRITE_ATTEMPTS_MAX })
+}
+
+/// Returns the new account key, and the list with which it follows the `shown` one.
+async fn sign_new_list(
+    core: &Core,
+    shown: Option<PinnedDeviceList>,
+) -> Result<(AccountKeyPair, PinnedDeviceList), WriteError> {
+    // If a reset has already begun, the key store returns its key and ignores the new one.
+    let next = AccountKeyPair::generate(&mut os_random());
+    let next = core.run_on_store(move |store| store.begin_reset(next)).await?;
+
+    let change = ListChange::AccountKeyReset(Box::new(core.listed()));
+    let previous = predecessor(shown, own_list::pinned(core).await?, &next);
+    let now = core.servers_time().to_seconds();
+    let list = PinnedDeviceList::sign_next(core.address(), &next, previous.as_ref(), &change, now);
+
+    // `sign_next` returns `None` if the servers already have the new list, because an earlier call
+    // has uploaded it and lost the reply. Send that same list again.
+    let list = list.map_err(ListError::from)?.or(previous).ok_or(WriteError::Contradicted)?;
+    Ok((next, list))
 }
 
 /// Removes the devices of the old account key from the servers. Those that the user still has
@@ -77,22 +117,26 @@ async fn remove_unlisted_devices(core: &Core) -> Result<(), WriteError> {
     Ok(())
 }
 
-/// Finishes a reset that the servers have accepted, but whose call ended before it could store
-/// that. Otherwise the device would mistake its own new key for an attacker's.
+/// Finishes a reset that the servers have accepted, but whose call has ended early. Otherwise the
+/// device would mistake its own new key for an attacker's, and old devices could stay registered.
 pub(super) async fn finish_interrupted(core: &Core, counts: &KeyCounts) -> Result<(), WriteError> {
-    let Some(next) = core.run_on_store(|store| store.next_account()).await? else {
+    if let Some(next) = core.run_on_store(|store| store.next_account()).await? {
+        let mut list = own_list::pinned(core).await?;
+        if counts.device_list_seq != list.as_ref().map(PinnedDeviceList::seq) {
+            list = own_list::unchecked(core).await?;
+        }
+        let Some(list) = list.filter(|list| list.account() == next.public()) else { return Ok(()) };
+        finish(core, next, list).await?;
+    }
+
+    let Some(finished) = core.run_on_store(|store| store.last_reset()).await? else {
         return Ok(());
     };
-
-    let mut list = own_list::pinned(core).await?;
-    if counts.device_list_seq != list.as_ref().map(PinnedDeviceList::seq) {
-        list = own_list::unchecked(core).await?;
+    remove_unlisted_devices(core).await?;
+    if core.now() >= finished.plus(RETRY_WINDOW) {
+        core.run_on_store(|store| store.forget_reset()).await?;
     }
-
-    match list {
-        Some(list) if list.account() == next.public() => Ok(finish(core, next, list).await?),
-        Some(_) | None => Ok(()),
-    }
+    Ok(())
 }
 
 async fn is_retry_of_finished_reset(

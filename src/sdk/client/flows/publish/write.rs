@@ -218,7 +218,8 @@ impl Writer<'_> {
         };
 
         let change = ListChange::Add(Box::new(self.core.listed()));
-        match self.core.device.next_device_list(current.as_ref(), &change) {
+        match self.core.device.next_device_list(current.as_ref(), &change, self.core.servers_time())
+        {
             // The user has accepted another account key, so the device with that key has to add us.
             Err(DeviceListRefused::AccountChanged) => Ok(None),
             next => Ok(next.map_err(ListError::from)?.as_ref().map(PinnedDeviceList::to_wire)),

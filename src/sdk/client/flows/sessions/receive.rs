@@ -163,13 +163,18 @@ impl<'a> Responder<'a> {
     /// device list lacks the sender.
     fn check_sender(&self, gate: &Gate, sender: &PeerDevice) -> Result<Peer, Reason> {
         let is_current = self.is_looked_up && gate.is_registered(sender.device);
-        let fits_list = gate.list().is_none_or(|list| list.has(sender.device, &sender.identity));
+        let fits_list =
+            gate.list().is_none_or(|list| list.has_current(sender.device, &sender.identity));
         let unverified = Peer::Unverified { claimed: sender.address() };
 
         match gate.check_sender(sender, Traffic::Payload, self.arrived) {
             Ok(()) if is_current => Ok(Peer::Confirmed(sender.address())),
             Ok(()) => Ok(unverified),
-            Err(Reason::Unavailable | Reason::Unconfirmed) if fits_list => Ok(unverified),
+            Err(Reason::Unavailable | Reason::Unconfirmed | Reason::AccessKeyRefused)
+                if fits_list =>
+            {
+                Ok(unverified)
+            }
             Err(reason) => Err(reason),
         }
     }

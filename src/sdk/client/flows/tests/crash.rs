@@ -192,5 +192,5 @@ async fn no_secret_is_in_the_clear_in_any_file() {
     }
     assert!(!is_in_a_file(folder.path(), &*spk.kem.to_seed()), "KEM prekey");
     assert!(!is_in_a_file(folder.path(), b"hello"), "plaintext");
-    assert!(is_in_a_file(folder.path(), b"bob"), "the checker sees what is there");
+    assert!(is_in_a_file(folder.path(), b"alice"), "the checker sees what is there");
 }

@@ -116,13 +116,20 @@ async fn a_list_that_contradicts_the_pinned_one_is_refused_and_reported() {
 
     // The same account key signs another second list, and a third that follows it.
     let first = PinnedDeviceList::from_wire(&first.unwrap(), &user_id("bob")).unwrap();
-    let fork = one.core.device.next_device_list(Some(&first), &ListChange::Remove(DeviceId(1)));
+    let fork = one.core.device.next_device_list(
+        Some(&first),
+        &ListChange::Remove(DeviceId(1)),
+        one.core.now(),
+    );
     let fork = fork.unwrap().unwrap();
     world.server.show_list(Some(fork.to_wire()));
     alice.refresh_device_list(&user_id("bob")).await.unwrap_err();
     contradiction(&alice, "the key was stolen");
-    let third =
-        one.core.device.next_device_list(Some(&fork), &ListChange::Add(Box::new(one.listed())));
+    let third = one.core.device.next_device_list(
+        Some(&fork),
+        &ListChange::Add(Box::new(one.listed())),
+        one.core.now(),
+    );
     world.server.show_list(Some(third.unwrap().unwrap().to_wire()));
     assert!(fetch(&alice, "bob").await.is_err());
     contradiction(&alice, "the key was stolen");

@@ -28,25 +28,29 @@ impl Tx<'_> {
 
         // End the sessions. Their rows are anonymized but kept, because they are needed to
         // recognize a replayed handshake. No user name contains the byte 0xff.
+        let nobody = self.0.sealer.hider.hide_as_text(&[0xff]);
         let sql = format!(
-            "{END_SESSION}, peer_user = x'ff', peer_device = 0, peer_identity = ?2 WHERE peer_user = ?1"
+            "{END_SESSION}, peer_user = CAST(?3 AS BLOB), peer_device = 0, peer_identity = ?2 WHERE peer_user = CAST(?1 AS BLOB)"
         );
-        self.run(&sql, params![user.as_bytes(), me.identity().public().to_tagged_bytes()])?;
+        self.run(
+            &sql,
+            params![self.0.hide_name(user), self.0.hide_key(me.identity().public()), nobody],
+        )?;
         self.remove_all_from_inbox(|entry| is_about(entry, user))?;
 
         // For each message that the user has not confirmed, leave a failed delivery with an empty
         // user name. Without it, the message would look confirmed.
         let sql = "INSERT INTO delivery (message, user, failed)
              SELECT DISTINCT message, '', 1 FROM delivery WHERE user = ?1 AND NOT user_has_it";
-        self.run(sql, [user.as_str()])?;
+        self.run(sql, [self.0.hide_name(user)])?;
         let sql = "SELECT DISTINCT message FROM delivery WHERE user = ?1";
-        let messages = self.0.rows(sql, [user.as_str()], |row| Ok(row.get(0)?))?;
+        let messages = self.0.rows(sql, [self.0.hide_name(user)], |row| Ok(row.get(0)?))?;
 
         // The list of tables comes from the schema, so that a new table cannot be overlooked.
         let sql = "SELECT tables.name FROM sqlite_schema AS tables, pragma_table_info(tables.name) AS columns
              WHERE tables.type = 'table' AND tables.name != 'device' AND columns.name = 'user'";
         for table in self.0.rows(sql, [], |row| Ok(row.get::<_, String>(0)?))? {
-            self.run(&format!("DELETE FROM {table} WHERE user = ?1"), [user.as_str()])?;
+            self.run(&format!("DELETE FROM {table} WHERE user = ?1"), [self.0.hide_name(user)])?;
         }
 
         messages.into_iter().try_for_each(|message| self.erase_if_done(message))
@@ -65,7 +69,7 @@ impl Tx<'_> {
         // never decrypted may still arrive in a later transmission.
         let arrived = "FROM arrival WHERE user = ?1 ORDER BY sent_ms DESC, id";
         let sql = format!("SELECT id, state, transmission {arrived} LIMIT {MESSAGES_KEPT_MAX}");
-        let messages = self.0.rows(&sql, [user.as_str()], |row| {
+        let messages = self.0.rows(&sql, [self.0.hide_name(user)], |row| {
             let is_decrypted = row.get::<_, u8>("state")? == ArrivalState::Decrypted as u8;
             let last = if is_decrypted { u32::MAX } else { row.get("transmission")? };
             Ok((MessageId(row.get("id")?), last))
@@ -79,7 +83,7 @@ impl Tx<'_> {
         let sql = format!(
             "SELECT device, min(sent_ms, arrived_ms) AS until_ms {arrived} LIMIT -1 OFFSET {MESSAGES_KEPT_MAX}"
         );
-        self.0.rows(&sql, [user.as_str()], |row| {
+        self.0.rows(&sql, [self.0.hide_name(user)], |row| {
             tombstone.note_arrived_until(DeviceId(row.get("device")?), time(row, "until_ms")?);
             Ok(())
         })?;

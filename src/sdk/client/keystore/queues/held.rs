@@ -50,7 +50,7 @@ impl Tx<'_> {
     /// Holds an envelope, unless it is held already, and returns its number. It is due at once.
     pub(crate) fn hold(self, new: &NewHeld<'_>, now: TimestampMs) -> Result<HeldId> {
         let sql = "UPDATE held SET due_ms = ?3 WHERE user = ?1 AND envelope = ?2 RETURNING number";
-        let same = params![new.user.as_str(), new.envelope, int(now.0)];
+        let same = params![self.0.hide_name(new.user), new.envelope, int(now.0)];
         if let Some(number) = self.0.row(sql, same, |row| Ok(HeldId(row.get(0)?)))? {
             return Ok(number);
         }
@@ -59,7 +59,7 @@ impl Tx<'_> {
                  (user, has_payload, is_from_contact, has_untried_key, needs_lookup, reason, arrived_ms, due_ms, envelope)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?7, ?8)";
         let values = params![
-            new.user.as_str(),
+            self.0.hide_name(new.user),
             new.traffic == Traffic::Payload,
             new.is_from_contact,
             new.has_access_key,
@@ -79,7 +79,7 @@ impl Tx<'_> {
         let sql = "SELECT * FROM held WHERE number = (
              SELECT min(number) FROM held WHERE user = ?1 AND NOT is_from_contact HAVING count(*) > ?2)";
         if let Some(oldest) =
-            self.0.row(sql, params![new.user.as_str(), OTHERS_PER_NAME_MAX], held)?
+            self.0.row(sql, params![self.0.hide_name(new.user), OTHERS_PER_NAME_MAX], held)?
         {
             return Ok(Some(oldest));
         }
@@ -101,7 +101,7 @@ impl Tx<'_> {
     /// Makes the envelopes from `user` due now.
     pub(crate) fn wake_held(self, user: &UserId, now: TimestampMs) -> Result<()> {
         let sql = "UPDATE held SET due_ms = ?2 WHERE user = ?1 AND due_ms > ?2";
-        self.run(sql, params![user.as_str(), int(now.0)]).map(drop)
+        self.run(sql, params![self.0.hide_name(user), int(now.0)]).map(drop)
     }
 
     /// Deletes a held envelope. Returns false if another task has already done so.
@@ -111,7 +111,7 @@ impl Tx<'_> {
 
     pub(crate) fn holds_payload(self, user: &UserId) -> Result<bool> {
         let sql = "SELECT 1 FROM held WHERE user = ?1 AND has_payload LIMIT 1";
-        Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())
+        Ok(self.0.row(sql, [self.0.hide_name(user)], |_| Ok(()))?.is_some())
     }
 
     /// Returns the numbers of the due envelopes that claim to be from `user`, the oldest first. The
@@ -119,7 +119,7 @@ impl Tx<'_> {
     /// notification extension.
     pub(crate) fn held_due(self, user: &UserId, now: TimestampMs) -> Result<Vec<HeldId>> {
         let sql = "SELECT number FROM held WHERE user = ?1 AND due_ms <= ?2 ORDER BY number";
-        self.0.rows(sql, params![user.as_str(), int(now.0)], |row| Ok(HeldId(row.get(0)?)))
+        self.0.rows(sql, params![self.0.hide_name(user), int(now.0)], |row| Ok(HeldId(row.get(0)?)))
     }
 
     /// Returns `None` if another task has released the envelope.
@@ -132,7 +132,7 @@ impl Tx<'_> {
     pub(crate) fn held_with_untried_key(self, user: &UserId, limit: u32) -> Result<Vec<Held>> {
         let sql =
             "SELECT * FROM held WHERE user = ?1 AND has_untried_key ORDER BY number DESC LIMIT ?2";
-        self.0.rows(sql, params![user.as_str(), limit], held)
+        self.0.rows(sql, params![self.0.hide_name(user), limit], held)
     }
 
     /// Records that the servers refused an envelope's access key.
@@ -157,7 +157,7 @@ impl Tx<'_> {
     /// Whether a held envelope causes a lookup of `user`.
     pub(crate) fn held_needs_lookup(self, user: &UserId) -> Result<bool> {
         let sql = "SELECT 1 FROM held WHERE user = ?1 AND needs_lookup LIMIT 1";
-        Ok(self.0.row(sql, [user.as_str()], |_| Ok(()))?.is_some())
+        Ok(self.0.row(sql, [self.0.hide_name(user)], |_| Ok(()))?.is_some())
     }
 }
 

@@ -69,8 +69,8 @@ pub(crate) enum Entry {
         to: Vec<UserId>,
         transmission: Transmission,
         content: Content,
-        /// The sender was checked against a cached device list that had expired, so this device
-        /// would not have used that list to send a message.
+        /// The sender was checked against a cached device list that had expired. Only version
+        /// 0.1.0 has set this.
         was_list_expired: bool,
     },
     Unreadable {
@@ -119,9 +119,11 @@ impl Arrival {
 impl Tx<'_> {
     pub(crate) fn arrival(self, from: &PeerDevice, id: MessageId) -> Result<Option<Arrival>> {
         let sql = "SELECT * FROM arrival WHERE user = ?1 AND identity = ?2 AND id = ?3";
-        self.0.row(sql, params![from.user.as_str(), from.identity.to_tagged_bytes(), id.0], |row| {
-            arrival(self.0, row)
-        })
+        self.0.row(
+            sql,
+            params![self.0.hide_name(&from.user), self.0.hide_key(&from.identity), id.0],
+            |row| arrival(self.0, row),
+        )
     }
 
     pub(crate) fn put_arrival(self, arrival: &Arrival) -> Result<()> {
@@ -130,9 +132,9 @@ impl Tx<'_> {
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)";
 
         let values = params![
-            arrival.from.user.as_str(),
+            self.0.hide_name(&arrival.from.user),
             arrival.from.device.0,
-            arrival.from.identity.to_tagged_bytes(),
+            self.0.hide_key(&arrival.from.identity),
             arrival.transmission.id.0,
             arrival.transmission.number,
             arrival.state as u8,
@@ -150,12 +152,12 @@ impl Tx<'_> {
     pub(crate) fn owed_replies(self, user: &UserId) -> Result<Vec<Arrival>> {
         let sql = "SELECT * FROM arrival INDEXED BY arrival_owed WHERE user = ?1 AND owed NOT NULL
              ORDER BY identity, sent_ms";
-        self.0.rows(sql, [user.as_str()], |row| arrival(self.0, row))
+        self.0.rows(sql, [self.0.hide_name(user)], |row| arrival(self.0, row))
     }
 
     pub(crate) fn clear_owed_replies(self, user: &UserId) -> Result<()> {
         let sql = "UPDATE arrival INDEXED BY arrival_owed SET owed = NULL WHERE user = ?1 AND owed NOT NULL";
-        self.run(sql, [user.as_str()]).map(drop)
+        self.run(sql, [self.0.hide_name(user)]).map(drop)
     }
 
     /// The newest messages from `peer` whose receipts the peer may not have received yet.
@@ -163,8 +165,11 @@ impl Tx<'_> {
         let sql =
             "SELECT id FROM arrival WHERE user = ?1 AND identity = ?2 AND unsettled_ms NOT NULL
              ORDER BY unsettled_ms DESC LIMIT ?3";
-        let values =
-            params![peer.user.as_str(), peer.identity.to_tagged_bytes(), int(limit as u64)];
+        let values = params![
+            self.0.hide_name(&peer.user),
+            self.0.hide_key(&peer.identity),
+            int(limit as u64)
+        ];
         self.0.rows(sql, values, |row| Ok(MessageId(row.get(0)?)))
     }
 
@@ -172,8 +177,11 @@ impl Tx<'_> {
     pub(crate) fn settle_receipts(self, peer: &PeerDevice, time: TimestampMs) -> Result<()> {
         let sql = "UPDATE arrival INDEXED BY arrival_unsettled SET unsettled_ms = NULL
              WHERE user = ?1 AND identity = ?2 AND unsettled_ms < ?3";
-        self.run(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes(), int(time.0)])
-            .map(drop)
+        self.run(
+            sql,
+            params![self.0.hide_name(&peer.user), self.0.hide_key(&peer.identity), int(time.0)],
+        )
+        .map(drop)
     }
 
     /// The messages that are still missing although a resend was requested before `time`.

@@ -39,7 +39,7 @@ pub(crate) use state::{Conversation, OwnAccessKey, OwnState, PlannedFetch};
 
 use super::{
     Durability, KeyStoreError, SqliteKeyStore,
-    db::{Db, blob, number, user_of},
+    db::{Db, number},
     seal::Record,
 };
 
@@ -69,7 +69,11 @@ impl Tx<'_> {
     }
 
     fn users(self, sql: &str, parameters: impl rusqlite::Params) -> Result<Vec<UserId>> {
-        self.0.rows(sql, parameters, |row| user_of(row, 0, QUEUE))
+        self.0.rows(sql, parameters, |row| self.0.reveal_name(row, 0, QUEUE))
+    }
+
+    fn hide_app_id(self, app_id: &str) -> String {
+        self.0.sealer.hider.hide_as_text(app_id.as_bytes())
     }
 
     fn seal(self, record: Record<'_>, value: &impl Serialize) -> Result<Vec<u8>> {
@@ -100,11 +104,9 @@ fn traffic(row: &Row<'_>) -> Result<Traffic> {
 
 /// Reads the columns `user`, `device` and `identity`.
 fn peer(db: Db<'_>, row: &Row<'_>) -> Result<PeerDevice> {
-    let column = |name| row.as_ref().column_index(name);
-    let identity = db.identity_cache.decode(blob(row, column("identity")?, QUEUE)?);
     Ok(PeerDevice {
-        user: user_of(row, column("user")?, QUEUE)?,
+        user: db.reveal_name(row, "user", QUEUE)?,
         device: DeviceId(row.get("device")?),
-        identity: identity.ok_or(KeyStoreError::Damaged { record: QUEUE })?,
+        identity: db.reveal_key(row, "identity", QUEUE)?,
     })
 }

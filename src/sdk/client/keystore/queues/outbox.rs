@@ -8,7 +8,7 @@ use oncekey_trust::protocol::{PeerDevice, SessionId};
 use oncekey_types::{TimestampMs, UserId};
 use rusqlite::params;
 
-use super::{Delivery, Result, Tx, peer};
+use super::{Delivery, QUEUE, Result, Tx, peer};
 use crate::keystore::db::int;
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,9 @@ impl Tx<'_> {
         let sql = "SELECT user FROM delivery INDEXED BY delivery_due WHERE due_ms <= ?1
              UNION SELECT user FROM (SELECT user FROM outbox ORDER BY number LIMIT ?2)
              UNION SELECT user FROM arrival WHERE owed NOT NULL";
-        self.users(sql, [int(now.0), int(entries as u64)])
+        let mut users = self.users(sql, [int(now.0), int(entries as u64)])?;
+        users.sort();
+        Ok(users)
     }
 
     /// Appends a delivery to the outbox. It is not due again while it waits there.
@@ -48,8 +50,17 @@ impl Tx<'_> {
 
     pub(crate) fn queue_reply(self, to: &PeerDevice, envelope: &[u8]) -> Result<()> {
         let sql = "INSERT INTO outbox (user, device, identity, envelope) VALUES (?1, ?2, ?3, ?4)";
-        let key = to.identity.to_tagged_bytes();
-        self.run(sql, params![to.user.as_str(), to.device.0, key, envelope]).map(drop)
+        let key = self.0.hide_key(&to.identity);
+        self.run(
+            sql,
+            params![
+                self.0.hide_name(&to.user),
+                to.device.0,
+                key,
+                self.0.sealer.hider.hide(envelope)
+            ],
+        )
+        .map(drop)
     }
 
     /// Queues the notice that one of this user's devices was removed, for a device that is sent
@@ -77,7 +88,8 @@ impl Tx<'_> {
                 number: OutboxId(row.get("number")?),
                 to,
                 delivery,
-                envelope: row.get("envelope")?,
+                // A damaged envelope counts as missing. An error would stop all other messages.
+                envelope: self.0.reveal(row, "envelope", QUEUE).ok().flatten(),
                 is_removal_notice: row.get("is_removal")?,
             })
         })
@@ -100,7 +112,7 @@ impl Tx<'_> {
         self.run(sql, [delivery.message_row_id])?;
 
         let sql = "UPDATE outbox SET envelope = ?2 WHERE delivery = ?1";
-        self.run(sql, params![delivery.row_id, envelope]).map(drop)
+        self.run(sql, params![delivery.row_id, self.0.sealer.hider.hide(envelope)]).map(drop)
     }
 
     /// Removes an entry from the outbox, and returns its delivery if it has one. The caller must
@@ -128,7 +140,8 @@ impl Tx<'_> {
     /// are no longer waiting in its mailbox.
     pub(crate) fn mark_overtaken(self, peer: &PeerDevice, answered: &Delivery) -> Result<()> {
         let sql = "UPDATE delivery SET in_flight = NULL WHERE user = ?1 AND identity = ?2 AND in_flight < ?3";
-        let identity = peer.identity.to_tagged_bytes();
-        self.run(sql, params![peer.user.as_str(), identity, answered.in_flight_envelope]).map(drop)
+        let identity = self.0.hide_key(&peer.identity);
+        self.run(sql, params![self.0.hide_name(&peer.user), identity, answered.in_flight_envelope])
+            .map(drop)
     }
 }

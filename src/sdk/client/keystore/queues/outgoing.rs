@@ -13,14 +13,14 @@ use oncekey_trust::{
     Traffic,
     protocol::{ConfirmedTime, PeerDevice, Reason, encoding::encode},
 };
-use oncekey_types::{DeviceId, TimestampMs, UserId};
+use oncekey_types::{DeviceId, Seq, TimestampMs, UserId};
 use rusqlite::{Row, params};
 
 use super::{QUEUE, Result, Tx, peer, reason, time, time_or_null, traffic};
 use crate::{
     keystore::{
         KeyStoreError, SessionId,
-        db::{Db, blob, int, user_of},
+        db::{Db, blob, int},
         seal::Record,
     },
     protocol::packet::{MessageId, Payload},
@@ -135,13 +135,13 @@ impl<'a> Tx<'a> {
         self.run(
             "INSERT INTO message (id, is_notice, payload_sealed, app_id, digest_sealed, sent_ms, created_ms, lifetime_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6, ?7)",
-            params![new.id.0, payload.is_none(), payload, app_id, digest.transpose()?, int(now.0), lifetime_ms],
+            params![new.id.0, payload.is_none(), payload, app_id.map(|id| self.hide_app_id(id)), digest.transpose()?, int(now.0), lifetime_ms],
         )?;
 
         let message = self.0.last_insert_rowid();
         for user in new.to {
             let sql = "INSERT INTO delivery (message, user, due_ms) VALUES (?1, ?2, ?3)";
-            self.run(sql, params![message, user.as_str(), int(now.0)])?;
+            self.run(sql, params![message, self.0.hide_name(user), int(now.0)])?;
         }
         self.erase_if_done(message)
     }
@@ -150,13 +150,15 @@ impl<'a> Tx<'a> {
     pub(crate) fn delete_notices(self, user: &UserId) -> Result<()> {
         let sql = "DELETE FROM delivery WHERE user = ?1 AND NOT failed
              AND (SELECT is_notice FROM message WHERE message.number = delivery.message)";
-        self.run(sql, [user.as_str()]).map(drop)
+        self.run(sql, [self.0.hide_name(user)]).map(drop)
     }
 
     /// Returns the hash of the arguments with which `send` was first called for this id.
     pub(crate) fn digest(self, app_id: &str) -> Result<Option<[u8; 32]>> {
         let sql = "SELECT digest_sealed FROM message WHERE app_id = ?1";
-        self.0.row(sql, [app_id], |row| self.open(Record::Digest(app_id), blob(row, 0, QUEUE)?))
+        self.0.row(sql, [self.hide_app_id(app_id)], |row| {
+            self.open(Record::Digest(app_id), blob(row, 0, QUEUE)?)
+        })
     }
 
     pub(crate) fn payload(self, delivery: &Delivery) -> Result<Payload> {
@@ -169,28 +171,38 @@ impl<'a> Tx<'a> {
 
     /// The deliveries of a message that are postponed or have failed.
     pub(crate) fn postponed_or_failed(self, app_id: &str) -> Result<Vec<(Target, Reason)>> {
-        let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY user, device");
-        self.0.rows(&sql, [app_id], |row| Ok((target(self.0, row)?, reason(row)?)))
+        let sql = format!("{SELECT} WHERE app_id = ?1 AND reason NOT NULL ORDER BY device");
+        let mut all = self.0.rows(&sql, [self.hide_app_id(app_id)], |row| {
+            Ok((target(self.0, row)?, reason(row)?))
+        })?;
+        all.sort_by(|(one, _), (two, _)| one.user().cmp(two.user()));
+        Ok(all)
     }
 
     /// Whether the application has taken an envelope of this message from the outbox. `None` if
     /// there is no such message.
     pub(crate) fn is_sent(self, app_id: &str) -> Result<Option<bool>> {
-        self.0.row("SELECT is_sent FROM message WHERE app_id = ?1", [app_id], |row| Ok(row.get(0)?))
+        self.0.row(
+            "SELECT is_sent FROM message WHERE app_id = ?1",
+            [self.hide_app_id(app_id)],
+            |row| Ok(row.get(0)?),
+        )
     }
 
     /// The deliveries of a message that have no receipt, including failed ones. Deliveries to
     /// forgotten users are left out.
     pub(crate) fn deliveries_of(self, app_id: &str) -> Result<Vec<Delivery>> {
-        let sql = format!("{SELECT} WHERE app_id = ?1 AND user != '' ORDER BY user, device");
-        self.0.rows(&sql, [app_id], |row| delivery(self.0, row))
+        let sql = format!("{SELECT} WHERE app_id = ?1 AND user != '' ORDER BY device");
+        let mut all = self.0.rows(&sql, [self.hide_app_id(app_id)], |row| delivery(self.0, row))?;
+        all.sort_by(|one, two| one.target.user().cmp(two.target.user()));
+        Ok(all)
     }
 
     /// Whether `forget_user` erased a recipient before any of that user's devices had confirmed the
     /// message. Such a recipient leaves a failed delivery with an empty `user`.
     pub(crate) fn has_forgotten_recipient(self, app_id: &str) -> Result<bool> {
         let sql = format!("{SELECT} WHERE app_id = ?1 AND +user = '' LIMIT 1");
-        Ok(self.0.row(&sql, [app_id], |_| Ok(()))?.is_some())
+        Ok(self.0.row(&sql, [self.hide_app_id(app_id)], |_| Ok(()))?.is_some())
     }
 
     /// Returns one open delivery for each message to `user` of which the application has not yet
@@ -198,7 +210,7 @@ impl<'a> Tx<'a> {
     pub(crate) fn never_sent(self, user: &UserId) -> Result<Vec<Delivery>> {
         let sql =
             format!("{SELECT} WHERE user = ?1 AND NOT failed AND NOT is_sent GROUP BY message");
-        self.0.rows(&sql, [user.as_str()], |row| delivery(self.0, row))
+        self.0.rows(&sql, [self.0.hide_name(user)], |row| delivery(self.0, row))
     }
 
     /// The deliveries to `user` that are due, the oldest message first. They are read one by one,
@@ -211,7 +223,7 @@ impl<'a> Tx<'a> {
         let sql =
             "SELECT number FROM delivery WHERE user = ?1 AND due_ms <= ?2 ORDER BY message, device";
         let numbers =
-            self.0.rows(sql, params![user.as_str(), int(now.0)], |row| Ok(row.get(0)?))?;
+            self.0.rows(sql, params![self.0.hide_name(user), int(now.0)], |row| Ok(row.get(0)?))?;
         Ok(numbers
             .into_iter()
             .filter_map(move |number| self.delivery_by_number(number).transpose()))
@@ -226,23 +238,21 @@ impl<'a> Tx<'a> {
     /// Whether the message of `delivery` may still reach a device of its user.
     pub(crate) fn is_open_for_user(self, delivery: &Delivery) -> Result<bool> {
         let sql = "SELECT 1 FROM delivery WHERE message = ?1 AND +user = ?2 AND NOT failed LIMIT 1";
-        let values = params![delivery.message_row_id, delivery.target.user().as_str()];
+        let values = params![delivery.message_row_id, self.0.hide_name(delivery.target.user())];
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
-    /// Whether any due delivery to `user` was postponed because keys or the account were missing.
+    /// Whether any due delivery to `user` was postponed because keys were missing.
     pub(crate) fn awaits_keys(self, user: &UserId, now: TimestampMs) -> Result<bool> {
-        let sql = "SELECT 1 FROM delivery
-             WHERE user = ?1 AND due_ms <= ?2 AND reason IN (?3, ?4) LIMIT 1";
-        let [no_keys, account_gone] = [Reason::NoKeys, Reason::AccountGone].map(|why| encode(&why));
-        let values = params![user.as_str(), int(now.0), *no_keys, *account_gone];
+        let sql = "SELECT 1 FROM delivery WHERE user = ?1 AND due_ms <= ?2 AND reason = ?3 LIMIT 1";
+        let values = params![self.0.hide_name(user), int(now.0), *encode(&Reason::NoKeys)];
         Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
     /// The delivery of a message to `peer`, even if it has failed.
     pub(crate) fn delivery(self, id: MessageId, peer: &PeerDevice) -> Result<Option<Delivery>> {
         let sql = format!("{SELECT} WHERE id = ?1 AND +user = ?2 AND identity = ?3");
-        let values = params![id.0, peer.user.as_str(), peer.identity.to_tagged_bytes()];
+        let values = params![id.0, self.0.hide_name(&peer.user), self.0.hide_key(&peer.identity)];
         self.0.row(&sql, values, |row| delivery(self.0, row))
     }
 
@@ -264,24 +274,15 @@ impl<'a> Tx<'a> {
         Ok(deliveries)
     }
 
-    /// The newest open deliveries of payloads to `peer`, up to `limit`.
-    pub(crate) fn open_deliveries(self, peer: &PeerDevice, limit: usize) -> Result<Vec<Delivery>> {
-        let sql = format!(
-            "{SELECT} WHERE user = ?1 AND identity = ?2 AND NOT failed AND NOT is_notice
-             ORDER BY message DESC LIMIT ?3"
-        );
-        let values =
-            params![peer.user.as_str(), peer.identity.to_tagged_bytes(), int(limit as u64)];
-        self.0.rows(&sql, values, |row| delivery(self.0, row))
-    }
-
     /// The send time of the oldest message that still has an open delivery to `peer`.
     pub(crate) fn oldest_unconfirmed(self, peer: &PeerDevice) -> Result<Option<TimestampMs>> {
         let sql = "SELECT sent_ms FROM message WHERE number = (
              SELECT min(message) FROM delivery WHERE user = ?1 AND identity = ?2 AND NOT failed)";
-        self.0.row(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes()], |row| {
-            time(row, "sent_ms")
-        })
+        self.0.row(
+            sql,
+            params![self.0.hide_name(&peer.user), self.0.hide_key(&peer.identity)],
+            |row| time(row, "sent_ms"),
+        )
     }
 
     /// The creation time of the oldest message to `target` that is postponed for the reason `why`.
@@ -292,8 +293,8 @@ impl<'a> Tx<'a> {
     ) -> Result<Option<TimestampMs>> {
         let sql = "SELECT created_ms FROM message WHERE number = (
              SELECT min(message) FROM delivery WHERE user = ?1 AND identity IS ?2 AND NOT failed AND reason = ?3)";
-        let identity = target.peer().map(|peer| peer.identity.to_tagged_bytes());
-        let values = params![target.user().as_str(), identity, *encode(&why)];
+        let identity = target.peer().map(|peer| self.0.hide_key(&peer.identity));
+        let values = params![self.0.hide_name(target.user()), identity, *encode(&why)];
         self.0.row(sql, values, |row| time(row, "created_ms"))
     }
 
@@ -304,7 +305,7 @@ impl<'a> Tx<'a> {
         for peer in devices {
             self.run(
                 sql,
-                params![delivery.row_id, peer.device.0, peer.identity.to_tagged_bytes()],
+                params![delivery.row_id, peer.device.0, self.0.hide_key(&peer.identity)],
             )?;
         }
         self.complete(delivery)
@@ -336,7 +337,7 @@ impl<'a> Tx<'a> {
         let sql = format!(
             "UPDATE delivery SET due_ms = ?2 WHERE {whose} AND reason NOT NULL AND due_ms > ?2"
         );
-        self.run(&sql, params![user.map(UserId::as_str), int(now.0)]).map(drop)
+        self.run(&sql, params![user.map(|user| self.0.hide_name(user)), int(now.0)]).map(drop)
     }
 
     /// Records that the recipient could not decrypt a delivery, and schedules a retransmission. A
@@ -353,20 +354,38 @@ impl<'a> Tx<'a> {
         self.run(sql, params![delivery.row_id, int(now.0)]).map(drop)
     }
 
-    /// Records that one of the recipient's devices has confirmed the message. The flag is set in
-    /// all deliveries of this message to that user.
-    pub(crate) fn mark_confirmed_by_user(self, delivery: &Delivery) -> Result<()> {
-        let sql = "UPDATE delivery SET user_has_it = 1 WHERE message = ?1 AND +user = ?2 AND NOT user_has_it";
-        self.run(sql, params![delivery.message_row_id, delivery.target.user().as_str()]).map(drop)
+    /// Records the first receipt of a recipient, which names this `list`, in all deliveries of the
+    /// message to that user. Deletes those to the devices that later lists have added.
+    pub(crate) fn mark_confirmed_by_user(self, delivery: &Delivery, list: Seq) -> Result<()> {
+        let siblings = "message = ?1 AND +user = ?2";
+        let (message, user) = (delivery.message_row_id, self.0.hide_name(delivery.target.user()));
+
+        let sql =
+            format!("DELETE FROM delivery WHERE {siblings} AND added_by > ?3 AND number != ?4");
+        self.run(&sql, params![message, user, int(list.0), delivery.row_id])?;
+        self.run(
+            &format!("UPDATE delivery SET user_has_it = 1 WHERE {siblings}"),
+            params![message, user],
+        )?;
+        self.limit_to_list(delivery, list)
     }
 
-    /// Deletes the deliveries of the same message to the user's other devices, unless they have
-    /// been transmitted.
-    pub(crate) fn delete_unsent_siblings(self, delivery: &Delivery) -> Result<()> {
-        let sql = "DELETE FROM delivery
-             WHERE message = ?1 AND +user = ?2 AND number != ?3 AND first_sent_ms IS NULL";
-        let user = delivery.target.user().as_str();
-        self.run(sql, params![delivery.message_row_id, user, delivery.row_id]).map(drop)
+    /// Keeps the message of `delivery` from the devices that its user adds after this `list`.
+    pub(crate) fn limit_to_list(self, delivery: &Delivery, list: Seq) -> Result<()> {
+        let sql = "UPDATE delivery SET receipt_list = min(coalesce(receipt_list, ?3), ?3)
+             WHERE message = ?1 AND +user = ?2";
+        let user = self.0.hide_name(delivery.target.user());
+        self.run(sql, params![delivery.message_row_id, user, int(list.0)]).map(drop)
+    }
+
+    /// Whether the message of `delivery` is on its way to a device that its user has added after
+    /// this `list`.
+    pub(crate) fn has_devices_after(self, delivery: &Delivery, list: Seq) -> Result<bool> {
+        let sql =
+            "SELECT 1 FROM delivery WHERE message = ?1 AND +user = ?2 AND added_by > ?3 LIMIT 1";
+        let values =
+            params![delivery.message_row_id, self.0.hide_name(delivery.target.user()), int(list.0)];
+        Ok(self.0.row(sql, values, |_| Ok(()))?.is_some())
     }
 
     /// Deletes a delivery, and erases the message's payload if it has no other open delivery.
@@ -413,17 +432,18 @@ impl<'a> Tx<'a> {
 fn target(db: Db<'_>, row: &Row<'_>) -> Result<Target> {
     Ok(match row.get::<_, Option<u32>>("device")? {
         Some(_) => Target::Device(Box::new(peer(db, row)?)),
-        None => Target::User(user_of(row, row.as_ref().column_index("user")?, QUEUE)?),
+        None => Target::User(db.reveal_name(row, "user", QUEUE)?),
     })
 }
 
 fn delivery(db: Db<'_>, row: &Row<'_>) -> Result<Delivery> {
+    let app_id = row.get_ref("app_id")?.as_str().ok().map(|_| db.reveal_text(row, "app_id", QUEUE));
     Ok(Delivery {
         row_id: row.get("number")?,
         message_row_id: row.get("message")?,
         id: MessageId(row.get("id")?),
         traffic: traffic(row)?,
-        app_id: row.get("app_id")?,
+        app_id: app_id.transpose()?.map(|id| String::from_utf8_lossy(&id).into_owned()),
         sent_at: time(row, "sent_ms")?,
         created: time(row, "created_ms")?,
         target: target(db, row)?,

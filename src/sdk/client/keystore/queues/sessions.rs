@@ -26,8 +26,7 @@ use crate::{
 /// The maximum number of sessions with one device.
 const SESSIONS_PER_DEVICE_MAX: usize = 8;
 
-const SELECT: &str =
-    "SELECT ratchet_sealed, id, role, CAST(peer_user AS TEXT) AS user, peer_device AS device,
+const SELECT: &str = "SELECT ratchet_sealed, id, role, peer_user AS user, peer_device AS device,
          peer_identity AS identity, first_message, crossed, retired_ms, created_ms
      FROM session WHERE ratchet_sealed NOT NULL";
 
@@ -87,7 +86,7 @@ impl Tx<'_> {
             session.id.0,
             ratchet::seal(self.0, session.id, &binding, &session.ratchet)?,
             session.ratchet.oldest_skipped().map(|time| int(time.0)),
-            session.handshake,
+            session.handshake.as_ref().map(|message| self.0.sealer.hider.hide(message)),
             session.crossed.map(|id| id.0),
             session.retired.map(|time| int(time.0))
         ];
@@ -97,8 +96,9 @@ impl Tx<'_> {
     pub(crate) fn retire_sessions(self, peer: &PeerDevice, now: TimestampMs) -> Result<()> {
         let sql =
             format!("UPDATE session SET retired_ms = ?4 WHERE {WITH_PEER} AND retired_ms IS NULL");
-        let identity = peer.identity.to_tagged_bytes();
-        self.run(&sql, params![peer.user.as_bytes(), peer.device.0, identity, int(now.0)]).map(drop)
+        let identity = self.0.hide_key(&peer.identity);
+        self.run(&sql, params![self.0.hide_name(&peer.user), peer.device.0, identity, int(now.0)])
+            .map(drop)
     }
 
     pub(crate) fn session(
@@ -107,8 +107,12 @@ impl Tx<'_> {
         peer: &PeerDevice,
     ) -> Result<Option<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} AND id = ?4");
-        let values =
-            params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes(), id.0];
+        let values = params![
+            self.0.hide_name(&peer.user),
+            peer.device.0,
+            self.0.hide_key(&peer.identity),
+            id.0
+        ];
         Ok(self.open_sessions(&sql, values, |_| Ok(peer.clone()))?.pop())
     }
 
@@ -134,8 +138,10 @@ impl Tx<'_> {
     }
 
     pub(crate) fn sessions(self) -> Result<Vec<RatchetSession>> {
-        let sql = format!("{SELECT} ORDER BY peer_user, peer_device, created_ms, id");
-        self.open_sessions(&sql, [], |row| peer(self.0, row))
+        let sql = format!("{SELECT} ORDER BY peer_device, created_ms, id");
+        let mut all = self.open_sessions(&sql, [], |row| peer(self.0, row))?;
+        all.sort_by(|one, two| one.peer.user.cmp(&two.peer.user));
+        Ok(all)
     }
 
     /// Whether there are sessions with `peer`, and the peer has used none of them since this device
@@ -144,7 +150,8 @@ impl Tx<'_> {
         let sql = format!(
             "SELECT min(predates_pairing) IS 1 FROM session WHERE {WITH_PEER} AND NOT ended"
         );
-        let values = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        let values =
+            params![self.0.hide_name(&peer.user), peer.device.0, self.0.hide_key(&peer.identity)];
         Ok(self.0.query_row(&sql, values, |row| row.get(0))?)
     }
 
@@ -160,12 +167,15 @@ impl Tx<'_> {
     }
 
     pub(crate) fn has_sessions(self, user: &UserId) -> Result<bool> {
-        let sql = "SELECT 1 FROM session WHERE peer_user = ?1 AND NOT ended LIMIT 1";
-        Ok(self.0.row(sql, [user.as_bytes()], |_| Ok(()))?.is_some())
+        let sql = "SELECT 1 FROM session WHERE peer_user = CAST(?1 AS BLOB) AND NOT ended LIMIT 1";
+        Ok(self.0.row(sql, [self.0.hide_name(user)], |_| Ok(()))?.is_some())
     }
 
     pub(crate) fn end_sessions(self, user: &UserId) -> Result<usize> {
-        self.run(&format!("{END_SESSION} WHERE peer_user = ?1 AND NOT ended"), [user.as_bytes()])
+        self.run(
+            &format!("{END_SESSION} WHERE peer_user = CAST(?1 AS BLOB) AND NOT ended"),
+            [self.0.hide_name(user)],
+        )
     }
 
     /// Ends the retired sessions that have been unused since before `time`.
@@ -195,7 +205,8 @@ impl Tx<'_> {
 
     fn select_sessions(self, peer: &PeerDevice, clause: &str) -> Result<Vec<RatchetSession>> {
         let sql = format!("{SELECT} AND {WITH_PEER} {clause}");
-        let values = params![peer.user.as_bytes(), peer.device.0, peer.identity.to_tagged_bytes()];
+        let values =
+            params![self.0.hide_name(&peer.user), peer.device.0, self.0.hide_key(&peer.identity)];
         self.open_sessions(&sql, values, |_| Ok(peer.clone()))
     }
 
@@ -244,7 +255,7 @@ impl Tx<'_> {
             peer,
             role,
             ratchet,
-            handshake: row.get("first_message")?,
+            handshake: self.0.reveal(row, "first_message", QUEUE)?,
             renewal_token: binding.renewal_token,
             crossed: row.get::<_, Option<[u8; 32]>>("crossed")?.map(SessionId),
             retired: time_or_null(row, "retired_ms")?,

@@ -20,21 +20,25 @@ pub(crate) struct Silence {
 impl Tx<'_> {
     pub(crate) fn silence(self, peer: &PeerDevice) -> Result<Option<Silence>> {
         let sql = "SELECT * FROM silent_device WHERE user = ?1 AND identity = ?2";
-        self.0.row(sql, params![peer.user.as_str(), peer.identity.to_tagged_bytes()], |row| {
-            Ok(Silence {
-                since: time(row, "since_ms")?,
-                next_probe: time(row, "next_probe_ms")?,
-                is_reported: row.get("is_reported")?,
-            })
-        })
+        self.0.row(
+            sql,
+            params![self.0.hide_name(&peer.user), self.0.hide_key(&peer.identity)],
+            |row| {
+                Ok(Silence {
+                    since: time(row, "since_ms")?,
+                    next_probe: time(row, "next_probe_ms")?,
+                    is_reported: row.get("is_reported")?,
+                })
+            },
+        )
     }
 
     pub(crate) fn put_silence(self, peer: &PeerDevice, silence: Silence) -> Result<()> {
         let sql = "INSERT OR REPLACE INTO silent_device (user, identity, since_ms, next_probe_ms, is_reported)
              VALUES (?1, ?2, ?3, ?4, ?5)";
         let values = params![
-            peer.user.as_str(),
-            peer.identity.to_tagged_bytes(),
+            self.0.hide_name(&peer.user),
+            self.0.hide_key(&peer.identity),
             int(silence.since.0),
             int(silence.next_probe.0),
             silence.is_reported
@@ -44,8 +48,8 @@ impl Tx<'_> {
 
     /// Marks `peer` as no longer silent, and schedules its suspended deliveries for the time `due`.
     pub(crate) fn end_silence(self, peer: &PeerDevice, due: TimestampMs) -> Result<()> {
-        let user = peer.user.as_str();
-        let identity = peer.identity.to_tagged_bytes();
+        let user = self.0.hide_name(&peer.user);
+        let identity = self.0.hide_key(&peer.identity);
         self.run(
             "DELETE FROM silent_device WHERE user = ?1 AND identity = ?2",
             params![user, identity],

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{QUEUE, Result, Tx};
 use crate::{
     keystore::{
-        db::{blob, int, user_of},
+        db::{blob, int},
         seal::Record,
         trust,
     },
@@ -106,7 +106,10 @@ impl Tx<'_> {
 
     /// The users, other than `me`, whom every sync looks up.
     pub(crate) fn unchecked_users(self, me: &UserId) -> Result<Vec<UserId>> {
-        self.users("SELECT user FROM trust WHERE looked_up_ms = 0 AND user != ?1", [me.as_str()])
+        self.users(
+            "SELECT user FROM trust WHERE looked_up_ms = 0 AND user != ?1",
+            [self.0.hide_name(me)],
+        )
     }
 
     /// The users, other than `me`, whose last lookup is outside `recent`, the oldest first. A
@@ -122,7 +125,12 @@ impl Tx<'_> {
              ORDER BY 2 LIMIT ?4";
         self.users(
             sql,
-            params![me.as_str(), int(recent.start.0), int(recent.end.0), int(limit as u64)],
+            params![
+                self.0.hide_name(me),
+                int(recent.start.0),
+                int(recent.end.0),
+                int(limit as u64)
+            ],
         )
     }
 
@@ -138,7 +146,7 @@ impl Tx<'_> {
             trust::select(self.0, "NOT is_known AND user NOT IN (SELECT user FROM held)", [])?;
         // Check the record as well, because it is authenticated and the column `is_known` is not.
         for record in unused.iter().filter(|record| !record.is_known()) {
-            self.run("DELETE FROM trust WHERE user = ?1", [record.user().as_str()])?;
+            self.run("DELETE FROM trust WHERE user = ?1", [self.0.hide_name(record.user())])?;
         }
         Ok(())
     }
@@ -147,12 +155,12 @@ impl Tx<'_> {
         let sql = "SELECT sealed FROM conversation WHERE user = ?1";
         let read =
             |row: &Row<'_>| self.open(Record::Conversation(user.as_bytes()), blob(row, 0, QUEUE)?);
-        Ok(self.0.row(sql, [user.as_str()], read)?.unwrap_or_default())
+        Ok(self.0.row(sql, [self.0.hide_name(user)], read)?.unwrap_or_default())
     }
 
     pub(in crate::keystore) fn conversations(self) -> Result<Vec<(UserId, Conversation)>> {
         self.0.rows("SELECT user FROM conversation", [], |row| {
-            let user = user_of(row, 0, QUEUE)?;
+            let user = self.0.reveal_name(row, 0, QUEUE)?;
             let conversation = self.conversation(&user)?;
             Ok((user, conversation))
         })
@@ -170,7 +178,7 @@ impl Tx<'_> {
         if conversation != before {
             let sealed = self.seal(Record::Conversation(user.as_bytes()), &conversation)?;
             let sql = "INSERT OR REPLACE INTO conversation (user, sealed) VALUES (?1, ?2)";
-            self.run(sql, params![user.as_str(), sealed])?;
+            self.run(sql, params![self.0.hide_name(user), sealed])?;
         }
         Ok(())
     }

@@ -7,7 +7,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::keystore::{
     db::Db,
-    schema::{Migration, Migrations, Plaintext},
+    schema::{Migration, Migrations},
+    seal::Plaintext,
 };
 
 /// The second step needs the first, which rebuilds a table that another one refers to.
@@ -97,6 +98,26 @@ fn a_crash_at_any_step_of_a_migration_leaves_the_old_version() {
         assert_eq!(open(&crashed, &[]).unwrap().rows(), before);
         assert_migrates(&crashed);
     }
+}
+
+#[test]
+fn old_rows_are_erased_even_if_the_process_ends_right_after_a_migration() {
+    let folder = first_version();
+    let file = folder.path().join(FILE_NAME);
+    let has_name =
+        || String::from_utf8_lossy(&std::fs::read(&file).unwrap()).contains("bartholomew");
+
+    let mut connection = Connection::open(&file).unwrap();
+    let leave_copy = "PRAGMA secure_delete = OFF; PRAGMA foreign_keys = OFF;
+         INSERT INTO child VALUES ('a copy of bartholomew', 1);
+         DELETE FROM child WHERE name != 'kept';";
+    connection.execute_batch(leave_copy).unwrap();
+    schema::prepare(&mut connection, Some(&key()), Migrations(&STEPS)).unwrap();
+    drop(connection);
+    assert!(has_name());
+
+    assert_migrates(&folder);
+    assert!(!has_name());
 }
 
 #[test]

@@ -32,6 +32,11 @@ impl SqliteKeyStore {
         self.connection().unwrap().query_row(&sql, [id], |row| row.get(0)).unwrap()
     }
 
+    /// A user's name, as it is in the file.
+    pub(crate) fn hidden_name(&self, user: &str) -> String {
+        self.read(|db| Ok(db.hide_name(&UserId::new(user).unwrap()))).unwrap()
+    }
+
     /// Handshakes that are remembered, by signed prekey.
     pub(crate) fn remembered(&self) -> Vec<(u32, u32)> {
         let connection = self.connection().unwrap();

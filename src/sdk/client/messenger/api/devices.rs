@@ -147,8 +147,9 @@ impl Messenger {
     /// from then on. Drop the messenger to wipe its keys from memory; then [`open`](Self::open)
     /// creates a new device in the folder.
     ///
-    /// The decisions about contacts that were made on this device remain valid. The device stays on
-    /// the signed list until the first device [removes](Self::remove_device) it. **If this is the
+    /// The decisions about contacts that were made on this device remain valid, until the first
+    /// device [removes](Self::remove_device) it. When that device hears of the logout, it names
+    /// this one as departed, which only a new pairing undoes. **If this is the
     /// first device, the account key is erased,** and adding or removing a device then requires a
     /// [`backup`](Self::backup) or a [reset](Self::reset_account_key).
     ///

@@ -8,12 +8,15 @@ use std::pin::pin;
 
 use futures_util::future::{Either, maybe_done, select};
 use oncekey_http::Patience;
-use oncekey_trust::{Evidence, Gate, Lookup, LookupFailure, Traffic, protocol::Reason};
+use oncekey_trust::{
+    Evidence, Gate, Lookup, LookupFailure, Traffic,
+    protocol::{ListChange, Reason},
+};
 use oncekey_types::UserId;
 
 use super::Messenger;
 use crate::{
-    flows::{Flow, ListError, concurrently},
+    flows::{Flow, ListError, WriteError, concurrently},
     keystore::queues::HeldId,
     messenger::{
         Error, Received,
@@ -236,7 +239,26 @@ impl Messenger {
         for (number, processed) in &all {
             outcomes.push((*number, self.note_outcome(processed).await?));
         }
+
+        // This comes last, because the envelopes of a departed device no longer change settings.
+        if user == self.me() && self.core.device.account().is_some() {
+            Box::pin(self.sign_logouts()).await?;
+        }
         Ok(outcomes)
+    }
+
+    /// Names the user's devices that have logged out as departed, because they cannot sign that
+    /// themselves. After a failure of the servers, the next `sync` tries again.
+    async fn sign_logouts(&self) -> Result<(), Error> {
+        let own = self.directory().trust(self.me()).await?;
+        for device in own.unsigned_logouts().into_iter().filter(|_| own.failure().is_none()) {
+            match self.publisher.change_devices(&ListChange::LogOut(Box::new(device))).await {
+                Ok(_) => {}
+                Err(error @ WriteError::Store(_)) => return Err(Error::from_write(error)),
+                Err(error) => tracing::warn!(%error, "the device list does not name a logout yet"),
+            }
+        }
+        Ok(())
     }
 
     /// Does the work that follows an envelope's transaction: counts a failed handshake, triggers a

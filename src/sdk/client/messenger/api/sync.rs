@@ -344,7 +344,7 @@ impl Messenger {
             // a new account key, and would lack all the contacts' keys that its user has verified.
             Ok(None) if is_being_paired => return Err(Error::NotPaired),
             Ok(None) => self.publisher.create_account_key().await?,
-            Ok(Some(list)) if list.list().lists(self.address(), self.core.identity()) => {}
+            Ok(Some(list)) if self.core.is_on(&list) => {}
             Ok(Some(_)) | Err(ListError::Refused(DeviceListRefused::AccountChanged)) => {
                 return Err(Error::NotPaired);
             }

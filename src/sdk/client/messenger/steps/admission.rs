@@ -247,12 +247,9 @@ impl Step<'_> {
         // is stale and lookups are not backing off after a failure.
         let has_changed = *gate != before;
         let is_refresh_due = gate.is_stale() && !gate.is_paused();
-        // A device that writes after its logout may have been restored, which a lookup would show.
-        let is_logged_out = gate.is_logged_out(incoming.from.device);
-        // A device that we have just paired may have registered, and then waits for its contacts.
-        let is_new_own_device =
-            gate.user() == self.me() && !gate.is_registered(incoming.from.device);
-        if has_changed || is_refresh_due || is_logged_out || is_new_own_device {
+        // The sender may have registered since the last lookup, and then it must be answered.
+        let is_unregistered = !gate.is_registered(incoming.from.device);
+        if has_changed || is_refresh_due || is_unregistered {
             return self.hold(incoming, bytes, &gate).map(ControlFlow::Break);
         }
         if gate.check_sender(&incoming.from, incoming.traffic(), self.now).is_err() {
@@ -276,8 +273,8 @@ impl Step<'_> {
         if let Some(proof) = packet.pairing_proof.as_ref().filter(|_| from.user == *self.me()) {
             self.apply(self.me(), Evidence::PairingProof(proof))?;
         }
-        if let Body::Logout { messages } = &packet.body {
-            self.apply(&from.user, Evidence::Logout(from, messages))?;
+        if let Body::Logout { .. } = packet.body {
+            self.apply(&from.user, Evidence::Logout(from))?;
         }
 
         let header = Header {
@@ -301,13 +298,7 @@ impl Step<'_> {
         // If a message of this user is held, hold the control message too. It may bring the access
         // key that we need in order to look the user up.
         let is_for_message = traffic == Traffic::Payload || self.tx.holds_payload(user)?;
-        // A device can send its first message and then log out, and the logout can arrive first.
-        // The device is no longer registered, so the gate accepts its message only if we have the
-        // logout. So hold the logout, unless that would store the name of a user whom the
-        // application has erased.
-        let is_logout = matches!(incoming.packet.body, Body::Logout { .. });
-        let may_precede_message = is_logout && self.tx.tombstone(user)?.is_none();
-        if !is_for_message && !may_precede_message && !gate.is_known() {
+        if !is_for_message && !gate.is_known() {
             return Ok(Admission::Done(Received::Refused(Reason::NotListed).into()));
         }
 
@@ -364,7 +355,7 @@ impl Step<'_> {
 
         if is_from_former {
             let Incoming { from, packet, handshake, .. } = incoming;
-            return Ok(self.read_from_former(&gate, &from, packet.body, handshake)?.into());
+            return Ok(self.read_from_former(&gate, &from, packet, handshake)?.into());
         }
         self.read_incoming(incoming, &gate)
     }
@@ -404,7 +395,7 @@ impl Step<'_> {
         };
 
         let prekeys_left = handshake.as_ref().map(|handshake| handshake.prekeys_left);
-        let received = self.read(gate, &from, packet.body, handshake)?;
+        let received = self.read(gate, &from, packet, handshake)?;
         Ok(Processed {
             received,
             failure: failure.filter(|_| received == Received::ResendRequested),

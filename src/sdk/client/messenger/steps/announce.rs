@@ -42,7 +42,7 @@ impl Step<'_> {
         let transmission = Transmission { id: new_id(), number: 1, sent_at: self.now };
         for gate in self.untrusted_contacts()? {
             for peer in gate.possible_devices() {
-                let envelope = self.seal_with(&peer, Body::Notice { transmission }, None)?;
+                let envelope = self.seal_with(&peer, Body::Notice { transmission }, None, 0)?;
                 self.tx.queue_removal_notice(&peer, &envelope)?;
             }
         }

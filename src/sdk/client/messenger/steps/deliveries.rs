@@ -17,7 +17,7 @@ use oncekey_trust::{
     Traffic,
     protocol::{Expiry, PeerDevice, Reason, retry_at},
 };
-use oncekey_types::{TimestampMs, UserId};
+use oncekey_types::{Seq, TimestampMs, UserId};
 
 use super::step::{DAY, RECEIPT_WAITS, REPAIRS_MAX, Result, Step, WAIT_MAX};
 use crate::{
@@ -268,17 +268,16 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Ends a delivery whose receipt has arrived. The first receipt from each recipient adds a
-    /// `Delivered` report to the inbox.
-    pub(super) fn confirm(&self, delivery: &Delivery) -> Result<()> {
+    /// Ends a delivery whose receipt has arrived, and names this `list`. Each recipient's first
+    /// receipt adds a `Delivered` report to the inbox, and fixes which devices get the message.
+    pub(super) fn confirm(&self, delivery: &Delivery, list: Seq) -> Result<()> {
         let user = delivery.target.user();
-        if let Some(id) = delivery.app_id.clone()
-            && !delivery.is_confirmed_by_user
-            && user != self.me()
-        {
-            self.tx.add_to_inbox(&Entry::Delivered { id, user: user.clone() })?;
+        if !delivery.is_confirmed_by_user {
+            self.tx.mark_confirmed_by_user(delivery, list)?;
+            if let Some(id) = delivery.app_id.clone().filter(|_| user != self.me()) {
+                self.tx.add_to_inbox(&Entry::Delivered { id, user: user.clone() })?;
+            }
         }
-        self.tx.mark_confirmed_by_user(delivery)?;
 
         // If the recipient has a newer device list that we could not read yet, that list may add a
         // device that needs the message. So keep the delivery, and with it the message. It will be
@@ -343,7 +342,7 @@ impl Step<'_> {
     /// for the keys of the same device share the backoff of the oldest, because each attempt costs
     /// a lookup.
     fn backoff_start(&self, delivery: &Delivery, reason: Reason) -> Result<TimestampMs> {
-        if !matches!(reason, Reason::NoKeys | Reason::AccountGone) {
+        if reason != Reason::NoKeys {
             return Ok(delivery.created);
         }
         Ok(self.tx.oldest_waiting(&delivery.target, reason)?.unwrap_or(delivery.created))

@@ -6,7 +6,7 @@
 //! cancelled until then.
 
 use oncekey_trust::{
-    LOGOUT_MESSAGES_MAX, MessageDigest, Traffic,
+    Traffic,
     protocol::{PeerDevice, PinnedDeviceList, Reason, encoding::encode},
 };
 use oncekey_types::{Seq, UserId};
@@ -24,7 +24,7 @@ use crate::{
         queues::{Delivery, OwnAccessKey, Queued},
     },
     messenger::items::Envelope,
-    protocol::packet::{Body, Packet, Payload, Transmission, VERSION},
+    protocol::packet::{Body, Packet, Transmission, VERSION},
 };
 
 impl Step<'_> {
@@ -86,19 +86,11 @@ impl Step<'_> {
                 // A logout is sent even if the recipient's list is stale. That list may still have
                 // a stolen device, which must not get the access key.
                 let access_key = None;
-                let logout = Body::Logout { messages: self.unconfirmed_digests(&peer)? };
-                self.tx.queue_reply(&peer, &self.seal_with(&peer, logout, access_key)?)?;
+                let logout = Body::Logout { unused: Vec::new() };
+                self.tx.queue_reply(&peer, &self.seal_with(&peer, logout, access_key, 0)?)?;
             }
         }
         self.last_envelopes()
-    }
-
-    fn unconfirmed_digests(&self, peer: &PeerDevice) -> Result<Vec<MessageDigest>> {
-        let mut digests = Vec::new();
-        for delivery in self.tx.open_deliveries(peer, LOGOUT_MESSAGES_MAX)? {
-            digests.extend(self.payload_for(&delivery)?.as_ref().map(Payload::digest));
-        }
-        Ok(digests)
     }
 
     /// The last envelopes of a device that is about to erase its keys. They are kept only in
@@ -205,22 +197,38 @@ impl Step<'_> {
             }
         };
 
-        let envelope = self.seal(peer, body)?;
+        let access_key = self.access_key_for(&peer.user)?;
+        let envelope =
+            self.seal_with(peer, body, access_key, self.room_for_copy(delivery, peer)?)?;
         self.tx.add_transmission(delivery, session_id, &envelope, self.now)?;
         Ok(Some(envelope))
     }
 
-    /// Puts `body` into an envelope, under a header that describes this device's user.
-    fn seal(&self, to: &PeerDevice, body: Body) -> Result<Vec<u8>> {
-        self.seal_with(to, body, self.access_key_for(&to.user)?)
+    /// By how many bytes the copy of a message for our devices can exceed its packet for `peer`.
+    /// If only the copies needed a larger envelope, the mailbox would see who has written.
+    fn room_for_copy(&self, delivery: &Delivery, peer: &PeerDevice) -> Result<usize> {
+        if delivery.app_id.is_none() || peer.user == *self.me() || self.is_only_device()? {
+            return Ok(0);
+        }
+
+        let proof = self.tx.own_state()?.pairing_proofs.into_values().next();
+        let sync_bytes = self.with_payload(delivery, |payload| encode(&payload.sync).len())?;
+        Ok(encode(&proof).len() + sync_bytes.unwrap_or(0))
     }
 
-    /// Like [`seal`](Self::seal), but with the given access key.
+    /// Puts `body` into an envelope, under a header that describes this device's user.
+    fn seal(&self, to: &PeerDevice, body: Body) -> Result<Vec<u8>> {
+        self.seal_with(to, body, self.access_key_for(&to.user)?, 0)
+    }
+
+    /// Like [`seal`](Self::seal), but with the given access key, and in an envelope that would have
+    /// `room` for so many more bytes.
     pub(super) fn seal_with(
         &self,
         to: &PeerDevice,
         body: Body,
         access_key: Option<OwnAccessKey>,
+        room: usize,
     ) -> Result<Vec<u8>> {
         let list = self.tx.trust(self.me())?.list().map_or(Seq(0), PinnedDeviceList::seq);
         let mut pairing_proof = None;
@@ -229,7 +237,7 @@ impl Step<'_> {
             pairing_proof = self.tx.own_state()?.pairing_proofs.get(&to.device).cloned();
         }
 
-        let packet = encode(&Packet {
+        let mut packet = encode(&Packet {
             version: VERSION,
             list,
             access_key: access_key.map(|own| own.key),
@@ -237,6 +245,9 @@ impl Step<'_> {
             body,
             access_key_version: access_key.map_or(0, |own| own.version),
         });
+        let padded = envelope::shortest_body_like(self.device.address(), packet.len() + room);
+        let length = packet.len().max(padded);
+        packet.resize(length, 0);
 
         // Sealing should not fail: the recipient's key was validated with its device list, and the
         // size of the message was checked before it was stored.

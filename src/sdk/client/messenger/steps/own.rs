@@ -31,11 +31,11 @@ use crate::{
 const PART_MAX_BYTES: usize = PAYLOAD_MAX_BYTES - 16 * 1024;
 
 impl Step<'_> {
-    /// Whether this device is on its user's pinned list.
+    /// Whether this device is on its user's pinned list, and has not departed.
     pub(in crate::messenger) fn is_listed(&self) -> Result<bool> {
         let own = self.tx.trust(self.me())?;
         Ok(own.list().is_some_and(|list| {
-            list.has(self.device.address().device(), self.device.identity().public())
+            list.has_current(self.device.address().device(), self.device.identity().public())
         }))
     }
 
@@ -45,11 +45,12 @@ impl Step<'_> {
     }
 
     /// Whether our own user's access key and device list agreed with the servers at the last check,
-    /// and that list contains this device.
+    /// that list contains this device, and this device has no logout left to sign.
     pub(in crate::messenger) fn is_account_settled(&self) -> Result<bool> {
         let own = self.tx.own_state()?;
         let record = self.tx.trust(self.me())?;
-        let is_list_current = record.failure().is_none() && !record.is_behind();
+        let must_sign = self.device.account().is_some() && !record.unsigned_logouts().is_empty();
+        let is_list_current = record.failure().is_none() && !record.is_behind() && !must_sign;
         Ok(own.is_current && own.next_key.is_none() && is_list_current && self.is_listed()?)
     }
 

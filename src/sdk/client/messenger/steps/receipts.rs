@@ -6,10 +6,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use oncekey_trust::protocol::{
-    Expiry, PeerDevice, Reason, SessionId,
-    encoding::{decode, encode},
+use oncekey_trust::{
+    Gate,
+    protocol::{
+        Expiry, PeerDevice, Reason, SessionId,
+        encoding::{decode, encode},
+    },
 };
+use oncekey_types::Seq;
 
 use super::{
     sessions::is_unanswered,
@@ -39,10 +43,16 @@ impl Step<'_> {
         })
     }
 
-    /// Applies the acks that have come in the session `id`.
-    pub(super) fn apply_acks(&self, peer: &PeerDevice, id: SessionId, acks: &Acks) -> Result<()> {
+    /// Applies the acks that have come in the session `id`, in a packet that names this `list`.
+    pub(super) fn apply_acks(
+        &self,
+        peer: &PeerDevice,
+        id: SessionId,
+        acks: &Acks,
+        list: Seq,
+    ) -> Result<()> {
         self.end_silence(peer)?;
-        self.apply_receipts(peer, &acks.receipts)?;
+        self.apply_receipts(peer, &acks.receipts, list)?;
         self.tx.settle_receipts(peer, acks.settled_before)?;
 
         // The peer has begun a session at the same time as we did. Remember its id, so that its
@@ -90,38 +100,53 @@ impl Step<'_> {
     }
 
     /// Decrypts the ratchet message of a reply, and applies its acks.
-    pub(super) fn apply_answer(&self, peer: &PeerDevice, answer: &Ciphertext) -> Result<()> {
+    pub(super) fn apply_answer(
+        &self,
+        peer: &PeerDevice,
+        answer: &Ciphertext,
+        list: Seq,
+    ) -> Result<()> {
         let plaintext = self.decrypt(peer, answer, None)?;
         match plaintext.and_then(|plaintext| decode(&plaintext)) {
-            Some(acks) => self.apply_acks(peer, answer.session, &acks),
+            Some(acks) => self.apply_acks(peer, answer.session, &acks, list),
             None => Ok(()),
         }
     }
 
     /// Confirms the messages in the order in which they were written, which is the order that the
     /// application expects.
-    pub(super) fn apply_receipts(&self, peer: &PeerDevice, receipts: &[MessageId]) -> Result<()> {
+    pub(super) fn apply_receipts(
+        &self,
+        peer: &PeerDevice,
+        receipts: &[MessageId],
+        list: Seq,
+    ) -> Result<()> {
         let receipts = receipts.iter().copied().take(RECEIPTS_MAX);
         for delivery in self.tx.deliveries_to(peer, receipts)? {
             self.note_reply(peer, &delivery)?;
-            self.confirm(&delivery)?;
+            self.confirm(&delivery, list)?;
         }
         Ok(())
     }
 
-    /// Confirms the messages that a former device had received before its user's account key
-    /// changed, so that the new key does not get them. Its other receipts may be a thief's, and
-    /// are ignored.
+    /// Applies the receipts of a former device. Those of a removed one may be a thief's, so they
+    /// only keep a message from later devices, and confirm it if it is on its way to one.
     pub(super) fn apply_former_receipts(
         &self,
+        gate: &Gate,
         peer: &PeerDevice,
         receipts: &[MessageId],
+        list: Seq,
     ) -> Result<()> {
+        let is_removed = !gate.devices().contains(peer);
         let receipts = receipts.iter().copied().take(RECEIPTS_MAX);
         for delivery in self.tx.deliveries_to(peer, receipts)? {
             if delivery.predates_account_key {
-                self.tx.delete_unsent_siblings(&delivery)?;
-                self.confirm(&delivery)?;
+                self.confirm(&delivery, Seq(0))?;
+            } else if !is_removed || self.tx.has_devices_after(&delivery, list)? {
+                self.confirm(&delivery, list)?;
+            } else {
+                self.tx.limit_to_list(&delivery, list)?;
             }
         }
         Ok(())

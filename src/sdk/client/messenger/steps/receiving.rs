@@ -14,6 +14,7 @@ use oncekey_trust::{
     Evidence, Gate, Traffic,
     protocol::{PeerDevice, Reason, SessionId, encoding::decode},
 };
+use oncekey_types::Seq;
 
 use super::{
     sessions::NewHandshake,
@@ -23,7 +24,7 @@ use crate::{
     keystore::queues::{Arrival, ArrivalState, Entry, Owed},
     messenger::items::Received,
     protocol::packet::{
-        BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Payload, Transmission,
+        BODY_MAX_BYTES, Body, Ciphertext, Content, ID_MAX_BYTES, Packet, Payload, Transmission,
     },
 };
 
@@ -42,17 +43,17 @@ impl Step<'_> {
         Ok(Received::Refused(reason))
     }
 
-    /// Reads the body of a packet whose sender has passed `gate`.
+    /// Reads a packet whose sender has passed `gate`.
     pub(super) fn read(
         &self,
         gate: &Gate,
         from: &PeerDevice,
-        body: Body,
+        Packet { list, body, .. }: Packet,
         handshake: Option<NewHandshake>,
     ) -> Result<Received> {
         match body {
             Body::Message { transmission, ciphertext } => {
-                self.read_message(gate, from, transmission, &ciphertext, handshake)
+                self.read_message(gate, from, transmission, &ciphertext, handshake, list)
             }
 
             // The logout was stored in the trust record when the header was applied.
@@ -71,9 +72,9 @@ impl Step<'_> {
 
             Body::Reply { receipts, unreadable, answer } => {
                 if let Some(answer) = &answer {
-                    self.apply_answer(from, answer)?;
+                    self.apply_answer(from, answer, list)?;
                 }
-                self.apply_receipts(from, &receipts)?;
+                self.apply_receipts(from, &receipts, list)?;
                 self.apply_resend_requests(from, &unreadable)?;
                 if !receipts.is_empty() {
                     self.resync_if_needed(from)?;
@@ -92,6 +93,7 @@ impl Step<'_> {
         transmission: Transmission,
         ciphertext: &Ciphertext,
         handshake: Option<NewHandshake>,
+        list: Seq,
     ) -> Result<Received> {
         let earlier = self.tx.arrival(from, transmission.id)?;
         if earlier.is_none() && self.may_be_forgotten(from, transmission)? {
@@ -100,12 +102,7 @@ impl Step<'_> {
         }
 
         let begins_session = handshake.is_some();
-        let plaintext = if gate.is_logged_out(from.device) {
-            self.decrypt_from_former(from, ciphertext, handshake)?
-        } else {
-            self.decrypt(from, ciphertext, handshake)?
-        };
-        let Some(plaintext) = plaintext else {
+        let Some(plaintext) = self.decrypt(from, ciphertext, handshake)? else {
             return self.request_resend(gate, from, transmission, earlier);
         };
         let Some(payload) = self.parse_payload(from, &plaintext, transmission) else {
@@ -113,14 +110,7 @@ impl Step<'_> {
             return Ok(Received::Refused(Reason::Damaged));
         };
 
-        if gate.is_after_logout(from.device, || payload.digest()) {
-            if !self.has_left_recently(gate, from) {
-                return self.refuse(Traffic::Payload, Reason::NotListed);
-            }
-            return self.show_from_former(gate, from, transmission, payload);
-        }
-
-        self.apply_acks(from, ciphertext.session, &payload.acks)?;
+        self.apply_acks(from, ciphertext.session, &payload.acks, list)?;
         self.resync_if_needed(from)?;
 
         // A retransmission of a message that we already have gets only another receipt.
@@ -172,55 +162,6 @@ impl Step<'_> {
     ) -> Result<bool> {
         let forgotten_until = self.tx.conversation(&from.user)?.forgotten_until;
         Ok(forgotten_until.get(&from.device).is_some_and(|until| transmission.sent_at <= *until))
-    }
-
-    /// Shows the message of a device that its user no longer has, and which may be a thief's. Its
-    /// sync message is ignored, and it gets no receipt.
-    pub(super) fn show_from_former(
-        &self,
-        gate: &Gate,
-        from: &PeerDevice,
-        transmission: Transmission,
-        payload: Payload,
-    ) -> Result<Received> {
-        self.apply_former_receipts(from, &payload.acks.receipts)?;
-
-        let earlier = self.tx.arrival(from, transmission.id)?;
-        if earlier.as_ref().is_some_and(|earlier| earlier.state == ArrivalState::Decrypted) {
-            return Ok(Received::Duplicate);
-        }
-
-        // What is not shown stays readable, in case the device is paired again and retransmits it.
-        let is_expired = payload.expires_at.is_some_and(|end| self.confirmed_time.has_reached(end));
-        let content = payload.content.filter(|_| !is_expired);
-        self.tx.put_arrival(&Arrival {
-            from: from.clone(),
-            transmission,
-            state: if content.is_some() { ArrivalState::Decrypted } else { ArrivalState::Reported },
-            owed: None,
-            session: None,
-            arrived: self.now,
-        })?;
-        let Some(content) = content else {
-            return Ok(Received::Refused(if is_expired {
-                Reason::Expired
-            } else {
-                Reason::NotListed
-            }));
-        };
-
-        if let Some(earlier) = earlier {
-            self.tx.retract_report(&earlier.report())?;
-        }
-        self.mark_known(gate)?;
-        self.tx.add_to_inbox(&Entry::FormerDeviceMessage {
-            from: from.user.clone(),
-            device: from.device,
-            to: payload.sync.map_or_else(|| vec![self.me().clone()], |sync| sync.recipients),
-            transmission,
-            content,
-        })?;
-        Ok(Received::Decrypted)
     }
 
     /// Decodes and checks a payload. Returns `None` if no honest device would have sent it.
@@ -275,7 +216,7 @@ impl Step<'_> {
             to: payload.sync.map_or_else(|| vec![self.me().clone()], |sync| sync.recipients),
             transmission,
             content,
-            was_list_expired: gate.is_list_expired(),
+            was_list_expired: false,
         })
     }
 
@@ -389,7 +330,7 @@ impl Step<'_> {
 
     /// Records that the application now knows of the sender, because an item in the inbox names
     /// that user. From then on, a change of the sender's keys raises a trust event.
-    fn mark_known(&self, gate: &Gate) -> Result<()> {
+    pub(super) fn mark_known(&self, gate: &Gate) -> Result<()> {
         if !gate.is_known() {
             self.apply(gate.user(), Evidence::MessageShown)?;
         }

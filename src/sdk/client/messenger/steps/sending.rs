@@ -11,12 +11,13 @@
 //! are suspended (see `deliveries`).
 //!
 //! Our own user's other devices get a copy of each message. The copy carries our *statements* about
-//! the recipients: what this device knows of their keys, and what the user has decided about them.
+//! the recipients, if these have changed: what this device knows of their keys, and what the user
+//! has decided about them.
 
 use std::time::Duration;
 
 use oncekey_trust::{
-    Decision, Gate, Traffic,
+    Decision, Gate, Traffic, TrustRecord,
     protocol::{PeerDevice, Reason, encoding::encode},
 };
 use oncekey_types::UserId;
@@ -54,12 +55,13 @@ impl Step<'_> {
                 continue;
             }
             let outcome = self.decide(user, Decision::Write)?;
-            records.push(outcome.record);
+            records.extend(Some(outcome.record).filter(TrustRecord::is_unsynced));
         }
         if lifetime.is_some() {
             // The copy for our other devices expires with the message, but our statements about the
-            // recipients must arrive in any case. So also send them in a separate message.
+            // recipients must arrive in any case. So send them in a separate message.
             self.send_statements()?;
+            records.clear();
         }
 
         // Attach the statements to the copy. They include the recipients' access keys, so our other
@@ -139,7 +141,9 @@ impl Step<'_> {
         gate: &Gate,
         delivery: &Delivery,
     ) -> Result<Option<Reason>> {
-        if let Some(reason) = self.exceeded_limit(delivery) {
+        // The key store notes a final reason when it finds that the recipient's account has ended.
+        let ended = delivery.reason.filter(|reason| reason.is_final());
+        if let Some(reason) = ended.or(self.exceeded_limit(delivery)) {
             return Ok(Some(reason));
         }
 

@@ -200,26 +200,32 @@ impl Step<'_> {
     /// file could redirect it to another user. The stored payload is authenticated, so this checks
     /// the delivery's user against the recipients in the payload.
     pub(super) fn payload_for(&self, delivery: &Delivery) -> Result<Option<Payload>> {
+        let user = delivery.target.user();
+        let payload = self.with_payload(delivery, |payload| {
+            if user == self.me() {
+                return Some(payload.clone());
+            }
+            payload.sync.as_ref()?.recipients.contains(user).then(|| payload.without_sync())
+        });
+        Ok(payload?.flatten())
+    }
+
+    /// Reads the whole payload of a delivery, or returns `None` if it is damaged. An error would
+    /// stop all other messages, too.
+    pub(super) fn with_payload<R>(
+        &self,
+        delivery: &Delivery,
+        read: impl FnOnce(&Payload) -> R,
+    ) -> Result<Option<R>> {
         let mut last = self.last_payload.borrow_mut();
         let payload = match last.take().filter(|payload| payload.id == delivery.id) {
-            Some(payload) => last.insert(payload),
+            Some(payload) => payload,
             None => match self.tx.payload(delivery) {
-                // Returning the error would stop all other messages, too.
                 Err(KeyStoreError::Damaged { .. }) => return Ok(None),
-                payload => last.insert(payload?),
+                payload => payload?,
             },
         };
-
-        let user = delivery.target.user();
-        if user == self.me() {
-            return Ok(Some(payload.clone()));
-        }
-
-        let is_recipient = payload.sync.as_ref().is_some_and(|sync| sync.recipients.contains(user));
-        if !is_recipient {
-            return Ok(None);
-        }
-        Ok(Some(payload.without_sync()))
+        Ok(Some(read(last.insert(payload))))
     }
 }
 

@@ -155,7 +155,7 @@ async fn without_the_fallback_a_new_device_does_not_ask_about_a_contact_whose_ke
 }
 
 #[tokio::test]
-async fn without_the_fallback_a_refused_key_stops_sending_but_not_reading() {
+async fn without_the_fallback_a_refused_key_stops_sending_and_reading() {
     let world = World::new();
     let (alice, bob) = world.conversation().await;
     let alice = world.without_fallback(alice).await;
@@ -172,12 +172,13 @@ async fn without_the_fallback_a_refused_key_stops_sending_but_not_reading() {
         alice.devices("bob").await.unwrap();
     };
     assert_eq!(identified_requests(&world, "bob", refused).await, 0);
-    assert_eq!(read(&alice).await, ["[unconfirmed] bob: hi"]);
+    assert!(read(&alice).await.is_empty());
 
     alice.allow_identified_lookup("bob").await.unwrap();
     world.post(&alice).await;
     world.collect(&bob).await;
     assert_eq!(read(&bob).await, ["alice: hello"]);
+    assert_eq!(read(&alice).await, ["bob: hi"]);
 }
 
 #[tokio::test]

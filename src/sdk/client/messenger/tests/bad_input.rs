@@ -167,7 +167,7 @@ async fn a_waiting_message_that_is_damaged_or_readdressed_on_disk_goes_nowhere_a
 {
     for (sql, user) in [
         ("UPDATE message SET payload_sealed = zeroblob(99) WHERE payload_sealed NOT NULL", "bob"),
-        ("UPDATE delivery SET user = 'eve' WHERE user = 'bob'", "eve"),
+        ("UPDATE delivery SET user = (SELECT CAST(peer_user AS TEXT) FROM session)", "eve"),
     ] {
         let world = World::new();
         let alice = world.first("alice/1").await;
@@ -196,10 +196,13 @@ async fn a_sender_whose_record_is_damaged_on_disk_stops_no_other_in_a_page() {
         world.write(sender, "bob", "again").await;
         world.post(sender).await;
     }
-    tamper(&bob, "UPDATE trust SET sealed = zeroblob(99) WHERE user = 'eve'");
+    tamper(
+        &bob,
+        "UPDATE trust SET sealed = zeroblob(99) WHERE rowid = (SELECT max(rowid) FROM trust)",
+    );
     assert!(matches!(bob.receive_all(&world.take(&bob)).await, Err(Error::Store(_))));
 
-    tamper(&bob, "DELETE FROM trust WHERE user = 'eve'");
+    tamper(&bob, "DELETE FROM trust WHERE sealed = zeroblob(99)");
     assert_eq!(read(&bob).await, ["alice: again"]);
 }
 

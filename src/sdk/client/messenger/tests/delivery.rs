@@ -305,7 +305,9 @@ async fn check_long_outbox(devices: usize, messages: u64) {
     let page = alice.outbox().await.unwrap();
     assert_eq!(page.len(), 43, "that many of the largest envelopes reach 4 MiB");
     let full = folder_bytes(&alice);
-    assert!(full < 6 * MIB + messages * 128 * 1024, "{full}");
+    // Each delivery has its recipient's encrypted name and key, in its row and in two indexes.
+    let deliveries = messages * devices as u64;
+    assert!(full < 5 * MIB + messages * 128 * 1024 + deliveries * 1024, "{full}");
     for envelope in &page {
         alice.mark_sent(envelope).await.unwrap();
     }

@@ -9,6 +9,11 @@ use crate::{Error, Reason, Received, TrustDecision, Verification, keystore::Expo
 /// Random bytes do not contain a name of this length.
 const NAME: &str = "bartholomew";
 
+/// Whether the files have the name, even if only for somebody who can unlock them.
+fn has_name(app: &App) -> bool {
+    files_contain(app, NAME) || files_contain(app, &app.core.store.hidden_name(NAME))
+}
+
 async fn conversation(world: &World) -> (App, App) {
     let alice = world.first("alice/1").await;
     let contact = world.first(&format!("{NAME}/1")).await;
@@ -26,13 +31,13 @@ async fn a_forgotten_name_is_in_no_file_and_no_backup_and_no_replay_brings_it_ba
     let recorded = world.take(&alice);
     receive_all(&alice, &recorded).await;
     world.write(&alice, NAME, "unsent").await;
-    assert!(files_contain(&alice, NAME));
+    assert!(has_name(&alice));
 
     alice.forget(NAME).await.unwrap();
     assert_eq!(receive_all(&alice, &recorded).await, [Received::Duplicate]);
     assert_eq!(world.post(&alice).await, 0);
     assert!(read(&alice).await.is_empty());
-    assert!(!files_contain(&alice, NAME));
+    assert!(!has_name(&alice));
     let backup = alice.backup(store_secret()).await.unwrap();
     let plaintext = Export::from_bytes(&backup, &store_secret()).unwrap().encode().unwrap();
     assert!(!String::from_utf8_lossy(&plaintext).contains(NAME));
@@ -59,9 +64,9 @@ async fn neither_an_unreadable_message_nor_a_logout_brings_a_forgotten_name_back
     contact.log_out().await.unwrap();
     world.post(&contact).await;
     world.collect(&alice).await;
-    assert!(!files_contain(&alice, NAME));
+    assert!(!has_name(&alice));
     receive_all(&alice, &recorded).await;
-    assert!(!files_contain(&alice, NAME));
+    assert!(!has_name(&alice));
 }
 
 #[tokio::test]
@@ -127,7 +132,7 @@ async fn contacts_include_blocked_users_and_a_block_outlasts_the_name() {
     let alice = restore_backup(&world, alice.backup(store_secret()).await.unwrap()).await;
     assert_eq!(world.collect(&alice).await, [Received::Refused(Reason::Blocked)]);
     assert_eq!(contact_names(&alice).await, ["zoe"]);
-    assert!(!files_contain(&alice, NAME));
+    assert!(!has_name(&alice));
     alice.unblock(NAME).await.unwrap();
     assert_eq!(world.write(&alice, NAME, "sorry").await, []);
 }
@@ -143,7 +148,7 @@ async fn another_device_brings_a_forgotten_contact_back_only_with_a_new_decision
     // A restored device sends all its contacts.
     let laptop = restore_backup(&world, laptop.backup(store_secret()).await.unwrap()).await;
     world.settle(&[&laptop, &phone, &contact]).await;
-    assert!(!files_contain(&phone, NAME));
+    assert!(!has_name(&phone));
     assert_eq!(contact_names(&laptop).await, [NAME]);
 
     laptop.add_contact(NAME, &code).await.unwrap();
@@ -177,24 +182,54 @@ async fn an_erased_contact_costs_no_requests_and_its_next_owner_needs_a_decision
 }
 
 #[tokio::test]
-async fn a_message_to_an_erased_user_is_tried_daily_and_forgetting_keeps_it_from_the_next_owner() {
+#[ignore = "slow"]
+async fn the_next_owner_of_a_name_gets_nothing_that_was_written_to_the_erased_user() {
+    for (sees_erasure, pairings) in [(true, 0), (false, 0), (false, 2)] {
+        let world = World::new();
+        let (alice, bob) = world.conversation().await;
+        world.write(&alice, "bob", "in transit").await;
+        world.post(&alice).await;
+        world.take(&bob);
+        world.server.erase("bob");
+        world.pass(HOUR);
+        if sees_erasure {
+            let gone = unsent("bob", Reason::AccountGone);
+            assert_eq!(world.write(&alice, "bob", "too late").await, gone);
+            assert_eq!(read(&alice).await, ["undelivered to bob: AccountGone"; 2]);
+        }
+
+        let next_owner = world.first("bob/2").await;
+        for device in 3..3 + pairings {
+            world.pair(&next_owner, &format!("bob/{device}")).await;
+        }
+        assert_eq!(world.write(&alice, "bob", "waiting").await, unsent("bob", Reason::Undecided));
+        alice.resolve(&last_event(&alice).await, TrustDecision::Accept).await.unwrap();
+        world.write(&alice, "bob", "who is this?").await;
+        world.settle(&[&alice, &next_owner]).await;
+
+        assert_eq!(read(&next_owner).await, ["alice: who is this?"]);
+        let reports = match sees_erasure {
+            true => &["undelivered to bob: AccountGone"][..],
+            false => &["undelivered to bob: AccountChanged"; 2],
+        };
+        assert_eq!(read(&alice).await, reports);
+    }
+}
+
+#[tokio::test]
+async fn a_message_waits_for_a_user_whom_a_restore_of_the_cluster_has_lost() {
     let world = World::new();
     let alice = world.first("alice/1").await;
-    world.first("bob/1").await;
-    alice.devices("bob").await.unwrap();
-    world.server.erase("bob");
-    world.pass(HOUR);
-    assert_eq!(world.write(&alice, "bob", "secret").await, unsent("bob", Reason::AccountGone));
-    world.pass(2 * DAY);
-    world.server.take_calls();
-    for _ in 0..5 {
-        alice.sync().await.unwrap();
-        world.pass(HOUR);
-    }
-    let calls = world.server.take_calls();
-    assert_eq!(calls.iter().filter(|call| call.path.contains("bob")).count(), 1);
+    world.server.back_up();
+    let bob = world.first("bob/1").await;
+    world.exchange(&alice, &bob).await;
+    world.server.restore(oncekey_types::Epoch(world.now().0));
 
-    let next_owner = world.first("bob/1").await;
-    alice.forget("bob").await.unwrap();
-    world.exchange(&alice, &next_owner).await;
+    world.pass(HOUR);
+    assert_eq!(world.write(&alice, "bob", "there?").await, unsent("bob", Reason::NoKeys));
+    bob.sync().await.unwrap();
+    world.pass(HOUR);
+    alice.sync().await.unwrap();
+    world.settle(&[&alice, &bob]).await;
+    assert_eq!(read(&bob).await, ["alice: there?"]);
 }

@@ -2,8 +2,11 @@
 
 use oncekey_trust::protocol::TrustDecision;
 
-use super::{trust::three, world::*};
-use crate::messenger::{Item, Received};
+use super::{reinstall::reinstall, trust::three, world::*};
+use crate::{
+    fake_server::Fault,
+    messenger::{Item, Received},
+};
 
 /// The messages in the inbox, without events and reports.
 async fn messages(app: &App) -> Vec<String> {
@@ -13,52 +16,110 @@ async fn messages(app: &App) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_message_from_before_a_logout_is_ordinary_however_late_it_comes() {
+async fn the_message_of_a_device_that_has_logged_out_is_ordinary_until_the_list_names_it() {
     let world = World::new();
-    let (alice, _phone, laptop) = three(&world).await;
-    world.write(&laptop, "alice", "good night").await;
-    world.post(&laptop).await;
+    let (alice, phone, laptop) = three(&world).await;
+    let thief = world.open_in(copy_of(&laptop), "bob/2", world.config()).await;
+    world.write(&thief, "alice", "good night").await;
+    world.post(&thief).await;
+    let early = world.take(&alice);
+    world.write(&thief, "alice", "send money").await;
+    world.post(&thief).await;
     let late = world.take(&alice);
 
     laptop.log_out().await.unwrap();
     world.post(&laptop).await;
     world.collect(&alice).await;
-    world.pass(6 * DAY);
+    receive_all(&alice, &early).await;
+
+    world.settle(&[&phone, &alice]).await;
     receive_all(&alice, &late).await;
-    assert_eq!(messages(&alice).await, ["bob: good night"]);
+    assert_eq!(messages(&alice).await, ["bob: good night", "former bob: send money"]);
 }
 
 #[tokio::test]
-async fn a_message_that_a_thief_writes_after_a_logout_is_marked() {
+async fn a_first_message_is_shown_at_once_if_the_notice_of_the_logout_is_lost() {
     let world = World::new();
-    let (alice, _phone, laptop) = three(&world).await;
-    let thief = world.open_in(copy_of(&laptop), "bob/2", world.config()).await;
-    world.write(&thief, "alice", "send money").await;
-    world.post(&thief).await;
-    let forged = world.take(&alice);
-
-    laptop.log_out().await.unwrap();
+    let (_alice, _phone, laptop) = three(&world).await;
+    let carol = world.first("carol/1").await;
+    world.write(&laptop, "carol", "good night").await;
     world.post(&laptop).await;
-    world.collect(&alice).await;
-    receive_all(&alice, &forged).await;
-    assert_eq!(messages(&alice).await, ["former bob: send money"]);
+    laptop.log_out().await.unwrap();
+
+    assert_eq!(world.collect(&carol).await, [Received::Decrypted]);
+    assert_eq!(messages(&carol).await, ["bob: good night"]);
 }
 
 #[tokio::test]
-async fn a_message_is_shown_after_a_day_if_the_notice_of_the_logout_is_lost() {
+async fn the_first_device_names_a_logout_when_the_servers_are_back() {
     let world = World::new();
-    let (alice, _phone, laptop) = three(&world).await;
-    world.write(&laptop, "alice", "good night").await;
-    world.post(&laptop).await;
+    let (alice, phone, laptop) = three(&world).await;
     laptop.log_out().await.unwrap();
+    world.post(&laptop).await;
+    world.take(&alice);
+    world.server.after(2, Fault::LoseRequest);
+    world.go_offline();
+    world.collect(&phone).await;
+
+    world.server.clear_faults();
+    world.pass(HOUR);
+    phone.sync().await.unwrap();
+    world.settle(&[&phone, &alice]).await;
+    assert_eq!(read(&alice).await, ["bob no longer uses device 2."]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_reader_who_never_saw_a_device_shows_its_messages_for_thirty_days_after_it_has_left() {
+    let ways = ["logout", "removal", "replacement", "reinstall", "removal and reinstall"];
+    for (way, days) in ways.into_iter().flat_map(|way| [(way, 29), (way, 31)]) {
+        let world = World::new();
+        let alice = world.first("alice/1").await;
+        let phone = world.first("bob/1").await;
+        let laptop = world.pair(&phone, "bob/2").await;
+        world.write(&laptop, "alice", "one").await;
+        world.write(&laptop, "alice", "two").await;
+        world.post(&laptop).await;
+        let late = world.take(&alice);
+
+        if way == "logout" {
+            laptop.log_out().await.unwrap();
+            world.settle(&[&laptop, &phone]).await;
+        }
+        if way == "replacement" {
+            world.take(&laptop);
+            world.pair(&phone, "bob/2").await;
+        }
+        if way.starts_with("removal") {
+            phone.remove_device(2).await.unwrap();
+        }
+        if way.ends_with("reinstall") {
+            reinstall(&world, "bob/3").await;
+        }
+
+        for _ in 0..days {
+            world.pass(DAY);
+            alice.sync().await.unwrap();
+        }
+        receive_all(&alice, &late[..1]).await;
+        world.pass(HOUR);
+        receive_all(&alice, &late[1..]).await;
+        let expected = if days < 30 { &["former bob: one", "former bob: two"][..] } else { &[] };
+        assert_eq!(messages(&alice).await, expected, "{way} after {days} days");
+    }
+}
+
+#[tokio::test]
+async fn the_last_message_of_an_erased_contact_is_marked() {
+    let world = World::new();
+    let (alice, bob) = world.conversation().await;
+    world.write(&bob, "alice", "farewell").await;
+    world.post(&bob).await;
+    world.server.erase("bob");
 
     world.pass(HOUR);
-    assert!(matches!(world.collect(&alice).await[..], [Received::Held(_)]));
-    for _ in 0..3 {
-        world.pass(DAY);
-        alice.sync().await.unwrap();
-    }
-    assert_eq!(messages(&alice).await, ["former bob: good night"]);
+    world.collect(&alice).await;
+    assert_eq!(messages(&alice).await, ["former bob: farewell"]);
 }
 
 #[tokio::test]

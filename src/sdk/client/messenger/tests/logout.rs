@@ -1,8 +1,8 @@
 //! A device ends itself.
 
 use super::world::{
-    DAY, HOUR, World, copy_of, files_contain, last_event, read, restore_backup, store_secret,
-    unsent,
+    DAY, HOUR, World, copy_of, files_contain, last_event, open_backup, read, restore_backup,
+    store_secret, unsent,
 };
 use crate::{Error, Reason, TrustDecision};
 
@@ -28,9 +28,6 @@ async fn after_a_logout_its_last_message_is_read_and_nobody_writes_to_it_or_is_w
     }
     world.settle(&[&alice, &phone, &carol]).await;
     world.pass(31 * DAY);
-    // Carol has only the word of the servers that the laptop is gone.
-    carol.sync().await.unwrap();
-    assert_eq!(read(&carol).await, ["silent: bob/2"]);
     for app in [&alice, &phone, &carol] {
         app.sync().await.unwrap();
         assert_eq!(world.post(app).await, 0);
@@ -133,7 +130,7 @@ async fn an_old_copy_of_a_device_that_has_logged_out_is_told_to_recover() {
 }
 
 #[tokio::test]
-async fn a_device_that_is_restored_after_its_logout_says_so_and_misses_no_message() {
+async fn a_device_that_is_restored_after_its_logout_is_paired_again() {
     let world = World::new();
     let (alice, phone) = world.conversation().await;
     let laptop = world.pair(&phone, "bob/2").await;
@@ -141,7 +138,12 @@ async fn a_device_that_is_restored_after_its_logout_says_so_and_misses_no_messag
     laptop.log_out().await.unwrap();
     world.settle(&[&laptop, &alice, &phone]).await;
 
-    let laptop = restore_backup(&world, backup).await;
+    let laptop = open_backup(&world, backup).await;
+    assert!(matches!(laptop.sync().await, Err(Error::NotPaired)));
+    phone.add_device(&laptop.pairing_code().await.unwrap()).await.unwrap();
+    world.settle(&[&phone, &laptop]).await;
+    laptop.sync().await.unwrap();
+    assert_eq!(read(&laptop).await, ["You no longer use device 2."]);
     world.settle(&[&laptop, &alice, &phone]).await;
     world.write(&alice, "bob", "hello").await;
     world.write(&phone, "alice", "hello").await;

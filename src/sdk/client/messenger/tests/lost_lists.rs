@@ -3,7 +3,7 @@
 use oncekey_trust::protocol::TrustDecision;
 use oncekey_types::Epoch;
 
-use super::world::{App, DAY, MINUTE, World, copy_of, last_event, read};
+use super::world::{App, DAY, MINUTE, World, copy_of, last_event, read, unsent};
 
 /// Bob signs two more lists and writes to Alice. Before she receives that, the cluster is restored
 /// from an older backup.
@@ -72,13 +72,16 @@ async fn devices_that_return_after_an_operator_has_removed_them_all_bring_their_
     let laptop = world.pair(&phone, "bob/2").await;
     world.server.forget("bob");
     world.pass(DAY);
-    assert_ne!(world.write(&alice, "bob", "waits").await, []);
+    assert_eq!(
+        world.write(&alice, "bob", "fails").await,
+        unsent("bob", crate::Reason::AccountGone)
+    );
 
     laptop.sync().await.unwrap();
     phone.sync().await.unwrap();
-    world.pass(DAY);
+    assert_eq!(world.write(&alice, "bob", "again").await, []);
     world.settle(&[&alice, &phone, &laptop]).await;
     for device in [&phone, &laptop] {
-        assert_eq!(read(device).await.last().unwrap(), "alice: waits");
+        assert_eq!(read(device).await.last().unwrap(), "alice: again");
     }
 }

@@ -10,14 +10,17 @@ mod forget;
 mod former_devices;
 mod hostile;
 mod idle;
+mod later_devices;
 mod later_version;
 mod links;
 mod logout;
 mod lost_lists;
+mod metadata;
 mod networks;
 mod new_phone;
 mod pages;
 mod prekeys;
+mod presets;
 #[cfg(target_os = "linux")]
 mod processes;
 mod promise;

@@ -6,9 +6,9 @@ use oncekey_trust::protocol::{Reason, TrustDecision};
 use tokio::time::timeout;
 
 use super::world::*;
-use crate::{flows::Config, messenger::Error};
+use crate::{fake_server::Fault, flows::Config, messenger::Error};
 
-async fn reinstall(world: &World, address: &str) -> App {
+pub(super) async fn reinstall(world: &World, address: &str) -> App {
     world.server.reset_at_once();
     world.server.approve_new_account_keys();
     let phone = world.install(address).await;
@@ -16,7 +16,7 @@ async fn reinstall(world: &World, address: &str) -> App {
     phone
 }
 
-async fn accept_new_key(app: &App) {
+pub(super) async fn accept_new_key(app: &App) {
     app.devices("bob").await.unwrap();
     app.resolve(&last_event(app).await, TrustDecision::Accept).await.unwrap();
 }
@@ -44,6 +44,75 @@ async fn one_call_replaces_all_devices_under_a_new_id_or_an_old_one() {
         assert!(matches!(phone.remove_device(2).await, Err(Error::NoSuchDevice)));
         assert!(matches!(tablet.sync().await, Err(Error::NotPaired)));
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn however_a_reinstall_is_interrupted_no_old_device_is_beside_the_new_one() {
+    for calls in 0.. {
+        let world = World::new();
+        let lost = world.first("bob/1").await;
+        world.pair(&lost, "bob/2").await;
+        world.server.reset_at_once();
+        world.server.approve_new_account_keys();
+
+        let phone = world.install("bob/3").await;
+        world.server.after(calls, Fault::LoseReply);
+        world.go_offline();
+        let is_complete = phone.reset_account_key().await.is_ok();
+        world.server.clear_faults();
+
+        // So no stolen device gets the chance to remove the new one.
+        let devices =
+            || Vec::from_iter(world.server.user("bob").devices.iter().map(|it| it.device.0));
+        assert!(devices() == [3] || !devices().contains(&3), "{:?} after {calls} calls", devices());
+        if is_complete {
+            assert!(calls > 4);
+            return;
+        }
+        assert_eq!(phone.reset_account_key().await.unwrap(), None);
+        assert_eq!(devices(), [3]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_sync_removes_the_old_devices_after_a_reset_that_has_waited_and_was_interrupted() {
+    let mut finished_by_sync = 0;
+    for calls in 0.. {
+        let world = World::new();
+        world.first("bob/1").await;
+        world.server.approve_new_account_keys();
+        let phone = world.install("bob/3").await;
+        let valid_from = phone.reset_account_key().await.unwrap().unwrap();
+        world.pass(valid_from.since(world.now()));
+
+        world.server.after(calls, Fault::LoseReply);
+        world.go_offline();
+        if phone.reset_account_key().await.is_ok() {
+            break;
+        }
+        world.server.clear_faults();
+        if phone.sync().await.is_ok() {
+            assert_eq!(world.server.user("bob").devices.len(), 1, "after {calls} calls");
+            finished_by_sync += 1;
+        }
+    }
+    assert!(finished_by_sync >= 2);
+}
+
+#[tokio::test]
+async fn a_reinstall_of_long_ago_is_not_taken_for_the_next_owner_of_the_name() {
+    let world = World::new();
+    let (alice, _lost) = world.conversation().await;
+    let phone = reinstall(&world, "bob/2").await;
+    world.pass(40 * DAY);
+    world.pair(&phone, "bob/3").await;
+
+    assert_eq!(world.write(&alice, "bob", "waiting").await, unsent("bob", Reason::Undecided));
+    accept_new_key(&alice).await;
+    world.settle(&[&alice, &phone]).await;
+    assert!(read(&phone).await.contains(&"alice: waiting".to_owned()));
 }
 
 #[tokio::test]

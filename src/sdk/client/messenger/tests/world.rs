@@ -306,6 +306,12 @@ pub(super) async fn contact_names(app: &App) -> Vec<String> {
 
 /// The device of `backup`, in a new folder and after its first sync.
 pub(super) async fn restore_backup(world: &World, backup: Vec<u8>) -> App {
+    let app = open_backup(world, backup).await;
+    app.sync().await.unwrap();
+    app
+}
+
+pub(super) async fn open_backup(world: &World, backup: Vec<u8>) -> App {
     let folder = tempfile::tempdir().unwrap();
     let chat = Messenger::restore(
         &folder,
@@ -314,7 +320,5 @@ pub(super) async fn restore_backup(world: &World, backup: Vec<u8>) -> App {
         (backup, store_secret()),
         world.config(),
     );
-    let chat = chat.await.unwrap();
-    chat.sync().await.unwrap();
-    App { chat, folder }
+    App { chat: chat.await.unwrap(), folder }
 }
