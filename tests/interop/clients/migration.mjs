@@ -319,8 +319,8 @@ await step("the copy of the devices is killed, and then meets a damaged key", as
   assert.match(output, /"erin": .* invalid_signature \/signed_prekey/);
   assert.equal(await countRows("prekeys WHERE user_id = 'carol'"), 0);
   assert.deepEqual(await countsOf(carol), countsBefore);
-  for (const user of ["carol", "erin"]) await writeWithPrekeys(user);
   await rotate(erin);
+  for (const user of ["carol", "erin"]) await writeWithPrekeys(user);
 });
 
 await step("the migration ends, and PostgreSQL stops", async () => {
