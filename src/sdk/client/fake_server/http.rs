@@ -40,6 +40,7 @@ pub(crate) async fn answer(
 
     server.0.lock().is_behind_http = true;
     let Reply { body, epoch } = server.answer(&call);
+    server.0.lock().is_behind_http = false;
     let (status, body) = match body {
         Ok(body) => (200, body),
         Err(problem) => (problem.code.status(), json(&problem)),

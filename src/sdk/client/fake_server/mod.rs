@@ -92,7 +92,7 @@ struct Inner {
     is_approved: bool,
     /// Whether a reset takes effect at once, and not after three days.
     resets_at_once: bool,
-    /// Whether calls come over HTTP, and so have lost their signatures.
+    /// Whether the current call has come over HTTP, and so has lost its signature.
     is_behind_http: bool,
     /// Set while the server answers without a quorum.
     as_of: Option<TimestampMs>,

@@ -22,11 +22,15 @@ const CONTACTS: usize = 11;
 
 async fn open_alice(regions: &Regions, config: Config) -> (Messenger, TempDir) {
     let folder = tempfile::tempdir().unwrap();
+    (open_alice_in(&folder, regions, config).await, folder)
+}
+
+async fn open_alice_in(folder: &TempDir, regions: &Regions, config: Config) -> Messenger {
     let nodes = regions.transport(regions.nearest_first());
     let address = "alice/1".parse().unwrap();
-    let alice = Messenger::open(&folder, store_secret(), nodes, address, config).await.unwrap();
+    let alice = Messenger::open(folder, store_secret(), nodes, address, config).await.unwrap();
     alice.sync().await.unwrap();
-    (alice, folder)
+    alice
 }
 
 /// Alice, who knows three nodes and has written to [`CONTACTS`] users.
@@ -126,8 +130,10 @@ async fn a_sync_does_no_work_for_an_idle_contact() {
 async fn an_idle_device_warns_of_a_reset_at_its_next_sync() {
     let world = World::new();
     let regions = Regions::new(&world.server, Region::Eu).without_handshakes();
-    let (alice, _folder) = open_alice(&regions, world.config()).await;
-    alice.sync().await.unwrap();
+
+    // The fake server sees no signature behind HTTP, and would take the account for one of tokens.
+    let folder = world.first("alice/1").await.close();
+    let alice = open_alice_in(&folder, &regions, world.config()).await;
     world.server.approve_new_account_keys();
     world.install("alice/2").await.reset_account_key().await.unwrap();
 
