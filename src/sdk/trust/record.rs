@@ -477,16 +477,19 @@ impl TrustRecord {
         }
 
         // The erasure may have gone unseen. Then the first list of the new key gives it away.
-        let is_first = has_new_key || earlier.list().is_none();
-        let new = self.list().filter(|_| is_first && !self.is_own)?;
         let former = || earlier.former_devices.iter();
         let awaits_list = former().any(|former| former.departure == Departure::AwaitsList);
+        let had_devices = awaits_list || earlier.list().is_some();
+        if self.is_own || !had_devices {
+            // If the old key has come without a list, as in a contact code, no list can tell.
+            return (has_new_key && !self.is_own).then_some(Reason::AccountChanged);
+        }
+        let new = self.list().filter(|_| has_new_key || earlier.list().is_none())?;
 
         // Former devices count too, because the user may return from a false key to the true one.
         let listed = earlier.listed().iter().map(|listed| (listed.device, listed.identity));
         let known = former().map(|former| (former.device, former.identity)).chain(listed);
-        let had_devices = awaits_list || earlier.list().is_some();
-        (had_devices && !new.may_continue(known, earlier.list())).then_some(Reason::AccountChanged)
+        (!new.may_continue(known, earlier.list())).then_some(Reason::AccountChanged)
     }
 
     /// Whether the servers have no device of a user whose account key is known.

@@ -213,7 +213,16 @@ impl Step<'_> {
 
         let proof = self.tx.own_state()?.pairing_proofs.into_values().next();
         let sync_bytes = self.with_payload(delivery, |payload| encode(&payload.sync).len())?;
-        Ok(encode(&proof).len() + sync_bytes.unwrap_or(0))
+
+        // Each packet repeats the receipts that its own recipient may lack.
+        let receipts = |peer| self.tx.unsettled(peer, RECEIPTS_MAX).map(|ids| encode(&ids).len());
+        let own_devices = self.other_devices(&self.tx.trust(self.me())?);
+        let mut most = 0;
+        for own in &own_devices {
+            most = most.max(receipts(own)?);
+        }
+        let extra = encode(&proof).len() + sync_bytes.unwrap_or(0) + most;
+        Ok(extra.saturating_sub(receipts(peer)?))
     }
 
     /// Puts `body` into an envelope, under a header that describes this device's user.

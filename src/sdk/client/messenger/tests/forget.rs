@@ -217,6 +217,23 @@ async fn the_next_owner_of_a_name_gets_nothing_that_was_written_to_the_erased_us
 }
 
 #[tokio::test]
+async fn the_next_owner_gets_nothing_from_a_device_that_knows_only_the_old_account_key() {
+    let world = World::new();
+    let (alice, _bob) = world.conversation().await;
+    world.server.erase("bob");
+    let next_owner = world.first("bob/2").await;
+    let laptop = world.pair(&alice, "alice/2").await;
+    world.settle(&[&alice, &laptop]).await;
+
+    assert_eq!(world.write(&laptop, "bob", "waiting").await, unsent("bob", Reason::Undecided));
+    laptop.resolve(&last_event(&laptop).await, TrustDecision::Accept).await.unwrap();
+    world.write(&laptop, "bob", "who is this?").await;
+    world.settle(&[&laptop, &next_owner]).await;
+    assert_eq!(read(&next_owner).await, ["alice: who is this?"]);
+    assert_eq!(read(&laptop).await, ["undelivered to bob: AccountChanged"]);
+}
+
+#[tokio::test]
 async fn a_message_waits_for_a_user_whom_a_restore_of_the_cluster_has_lost() {
     let world = World::new();
     let alice = world.first("alice/1").await;

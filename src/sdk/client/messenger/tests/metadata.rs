@@ -98,3 +98,20 @@ async fn the_copy_for_an_own_device_has_the_size_of_the_other_envelopes() {
         assert_eq!(sizes(bytes.to_string(), 1, bytes).await.len(), 1, "{bytes} bytes");
     }
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_receipts_in_a_copy_do_not_make_it_stand_out() {
+    let world = World::new();
+    let (alice, phone, laptop) = three(&world).await;
+    for number in 0..30 {
+        world.write(&laptop, "alice", &number.to_string()).await;
+    }
+    world.post(&laptop).await;
+    world.settle(&[&phone]).await;
+    world.take(&alice);
+
+    phone.send("after a burst", &["alice"], vec![0; 200]).await.unwrap();
+    let page = phone.outbox().await.unwrap();
+    assert_eq!(Vec::from_iter(page.iter().map(|envelope| envelope.bytes.len())), [8192; 2]);
+}
