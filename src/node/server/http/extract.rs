@@ -99,7 +99,8 @@ pub(crate) fn on_behalf_of(head: &Parts) -> Result<Option<OnBehalfOf>, Problem> 
     let malformed = |name, why| Problem::new(Code::MalformedHeader, format!("{name} {why}"));
 
     let parse_device = |value| {
-        path::device_of_segment(value).filter(is_normalized).ok_or_else(|| {
+        let device = path::device_of_segment(value).filter(|_| is_percent_encoded(value));
+        device.filter(is_normalized).ok_or_else(|| {
             let why = "is not the number of a device, or its name of up to 64 bytes in NFC, \
                        percent-encoded as in a path";
             malformed(ON_BEHALF_OF_DEVICE, why)

@@ -73,6 +73,7 @@ pub(super) fn of_user(diagnosis: &Diagnosis, context: &Context) -> Vec<Finding> 
         builder.device = Some(device.device);
         builder.device_name.clone_from(&device.device_name);
         builder.device(device);
+        device.pools.iter().for_each(|pool| builder.room(pool));
     }
 
     builder.device_name = None;
@@ -340,7 +341,6 @@ impl FindingsBuilder<'_> {
             ),
         };
 
-        let room = POOL_MAX.saturating_sub(count as usize);
         if count == 0 {
             let state = if pool.expired > 0 {
                 "has only expired keys"
@@ -365,7 +365,13 @@ impl FindingsBuilder<'_> {
         } else if count <= pool.low_watermark {
             let detail = format!("its {kind} pool is low; its app refills it when it syncs");
             self.add(Note, "pool_low", detail);
-        } else if room < UPLOAD_MAX {
+        }
+    }
+
+    /// A full pool can be the cause of other findings, such as an expired signed prekey or device.
+    fn room(&mut self, &DiagnosedPool { kind, count, .. }: &DiagnosedPool) {
+        let room = POOL_MAX.saturating_sub(count as usize);
+        if room < UPLOAD_MAX {
             let detail = format!(
                 "its {kind} pool has room for {}; a publish with more is refused whole, and then \
                  rotates no signed or last-resort prekey either; the app should count before it \

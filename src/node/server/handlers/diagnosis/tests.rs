@@ -129,6 +129,19 @@ const CAUSES: &[Cause] = &[
 ];
 
 #[test]
+fn a_full_pool_is_still_named_when_it_has_made_the_device_unreachable() {
+    let effects: [fn(&mut Case); 2] =
+        [|case| case.signed_prekey().expires = Some(NOW), |case| case.device().expires = Some(NOW)];
+    for effect in effects {
+        let mut case = Case::healthy();
+        case.pool().count = 1000;
+        effect(&mut case);
+        let findings = findings::of_user(&case.diagnosis, &case.context);
+        assert_eq!(findings[1].kind, "pool_full");
+    }
+}
+
+#[test]
 fn each_cause_gives_one_finding_that_the_runbook_lists() {
     let runbook = include_str!("../../../../../docs/operate/support.md");
     let healthy = Case::healthy();

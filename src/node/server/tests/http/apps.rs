@@ -78,6 +78,7 @@ async fn only_a_backend_names_a_device_and_only_together_with_its_user() {
     let cases = vec![
         case("without a user", alone.bearer(BACKEND_KEY), "malformed_header"),
         case("no id", of_device(of_alice(), "%ff").bearer(BACKEND_KEY), "malformed_header"),
+        case("not encoded", of_device(of_alice(), "100%").bearer(BACKEND_KEY), "malformed_header"),
         case("with a token", with_token, "scope_missing"),
     ];
     world.refuse_all(cases).await;
