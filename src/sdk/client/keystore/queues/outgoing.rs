@@ -358,7 +358,8 @@ impl<'a> Tx<'a> {
     /// message to that user. Deletes those to the devices that later lists have added.
     pub(crate) fn mark_confirmed_by_user(self, delivery: &Delivery, list: Seq) -> Result<()> {
         let siblings = "message = ?1 AND +user = ?2";
-        let (message, user) = (delivery.message_row_id, self.0.hide_name(delivery.target.user()));
+        let message = delivery.message_row_id;
+        let user = self.0.hide_name(delivery.target.user());
 
         let sql =
             format!("DELETE FROM delivery WHERE {siblings} AND added_by > ?3 AND number != ?4");
