@@ -314,7 +314,9 @@ async fn check_long_outbox(devices: usize, messages: u64) {
     for id in 0..messages {
         alice.cancel(&id.to_string()).await.unwrap();
     }
-    assert!(folder_bytes(&alice) < full / 3, "{} of {full}", folder_bytes(&alice));
+    // Only the cancelled deliveries stay, because `unconfirmed_deliveries` reports them.
+    let rest = folder_bytes(&alice);
+    assert!(rest < MIB / 2 + deliveries * 800, "{rest} of {full}");
 }
 
 #[tokio::test]
