@@ -99,6 +99,8 @@ pub(crate) struct Receipt {
     pub(crate) list: Seq,
     /// The installations from this number on did not exist when it was posted.
     pub(crate) first_later: Id,
+    /// Its device had departed, and `receive` has not taken it.
+    pub(crate) may_be_void: bool,
 }
 
 /// A call of `block` or `unblock`. The default stands for a user who has made neither.

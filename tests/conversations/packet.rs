@@ -71,7 +71,7 @@ pub(crate) struct Acks {
     crossed_session: Option<SessionId>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PairingProof {
     account: [u8; 32],
     tag: [u8; 32],

@@ -100,10 +100,12 @@ impl World {
     /// Ends a rejection, if one of the keys that the device shows for `peer` is the true one.
     pub(crate) async fn accept_true_key(&mut self, id: Id, peer: User) -> Option<()> {
         self.note_naming(id, peer);
+        let has_verified = self.ledger.relation(self.user(id), peer).has_verified;
         let is_undecided =
             self.call(id, "looks up", async |messenger| match messenger.devices(peer).await {
-                // A block hides whether a key is undecided.
-                Err(Error::KeysUnavailable(Reason::Undecided | Reason::Blocked)) => Ok(true),
+                Err(Error::KeysUnavailable(Reason::Undecided)) => Ok(true),
+                // A block hides whether a key is undecided, and to accept it ends its verification.
+                Err(Error::KeysUnavailable(Reason::Blocked)) => Ok(!has_verified),
                 devices => {
                     Ok(devices?.iter().any(|device| device.unusable == Some(Reason::Undecided)))
                 }

@@ -201,17 +201,30 @@ impl World {
         }
     }
 
-    fn note_receipts(&mut self, reply: &Posted) {
+    /// The receipt of a departed device confirms nothing, since a thief may have sent it. So the next
+    /// one takes its place, unless the sender has reported the message as delivered.
+    fn note_receipts(&mut self, reply: &Posted, received: Received) {
         let Body::Reply { receipts, .. } = &reply.packet.body else { return };
         let user = self.user(reply.from);
-        let receipt = Receipt { list: reply.packet.list, first_later: reply.installs };
+        let may_be_void =
+            received != Received::Decrypted && !self.installs[reply.from].is_current();
+        let receipt = Receipt { list: reply.packet.list, first_later: reply.installs, may_be_void };
+        let reports = &self.installs[reply.to].screen.delivered;
+
         for posted in &self.ledger.envelopes {
             if let (Some(message), Body::Message { transmission, .. }) =
                 (&posted.message, &posted.packet.body)
                 && posted.from == reply.to
                 && receipts.contains(&transmission.id)
             {
-                self.ledger.first_receipts.entry((message.clone(), user)).or_insert(receipt);
+                let first = self.ledger.first_receipts.entry((message.clone(), user));
+                let first = first.or_insert(receipt);
+                let is_reported = reports
+                    .iter()
+                    .any(|report| report.id == *message && report.user.as_str() == user);
+                if first.may_be_void && !may_be_void && !is_reported {
+                    *first = receipt;
+                }
             }
         }
     }
@@ -232,7 +245,7 @@ impl World {
             }
             return;
         };
-        self.note_receipts(&posted);
+        self.note_receipts(&posted, received);
         let now = self.now();
         if let Some(delivery) = self.ledger.delivery_mut(&posted)
             && received != Received::Duplicate
@@ -241,8 +254,12 @@ impl World {
             delivery.received_at = now;
         }
 
-        let has_proof =
-            posted.packet.pairing_proof.is_some() && posted.from == self.installs[id].primary;
+        // A restored device repeats its proof for the earlier installation with this device id.
+        let proof = &posted.packet.pairing_proof;
+        let mut others = self.ledger.envelopes.iter().filter(|other| other.to < id);
+        let has_proof = proof.is_some()
+            && posted.from == self.installs[id].primary
+            && others.all(|other| other.packet.pairing_proof != *proof);
         self.installs[id].memory.has_pairing_proof |= has_proof && self.installs[id].restores == 0;
 
         let peer = self.user(posted.from);
