@@ -22,15 +22,19 @@ pub(super) fn text(diagnosis: &Diagnosis, sender: Option<&UserId>) -> String {
     parts.join("\n\n")
 }
 
-/// The user's name with escaped control characters, because users choose their names and the output
-/// goes to a terminal.
 pub(super) fn name(user: &UserId) -> String {
-    Escaped(user.as_str()).to_string()
+    escape_name(user.as_str())
 }
 
 /// The device's escaped name if it has one, and otherwise its number.
 fn device_id(number: DeviceId, name: Option<&str>) -> String {
-    name.map_or_else(|| number.to_string(), |name| Escaped(name).to_string())
+    name.map_or_else(|| number.to_string(), escape_name)
+}
+
+/// Users choose their names, and the output goes to a terminal. Backslashes and invisible
+/// characters are escaped too, so that they cannot make one name look like another.
+fn escape_name(name: &str) -> String {
+    name.escape_debug().to_string().replace(r"\'", "'")
 }
 
 /// Summarizes whether senders can reach the user, as the rest of a sentence that begins with the
@@ -185,5 +189,17 @@ fn when(time: Option<UnixSeconds>, now: UnixSeconds) -> String {
         Some(UnixSeconds(u64::MAX)) => "for ever".to_owned(),
         Some(time) if time <= now => format!("{} ago", age(now.0 - time.0)),
         Some(time) => format!("in {}", age(time.0 - now.0)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_and_invisible_characters_make_no_two_names_look_alike() {
+        let shown = ["a\nb", r"a\nb", "a\u{200b}b", "a\u{200f}b"].map(escape_name);
+        assert_eq!(shown, [r"a\nb", r"a\\nb", r"a\u{200b}b", r"a\u{200f}b"]);
+        assert_eq!(escape_name("Zoë O'Brien हिन्दी"), "Zoë O'Brien हिन्दी");
     }
 }
