@@ -100,8 +100,8 @@ pub struct Message {
 
 debug_only!(Message { number });
 
-/// A decrypted message from a device that was removed, reinstalled or replaced by a new account
-/// key, or that has written it after its logout.
+/// A decrypted message from a device that has departed: it was removed or reinstalled, it has
+/// logged out, its account key was replaced, or its account was erased.
 ///
 /// Usually the user wrote it shortly before giving the device up. But the device may have been
 /// stolen, so **show it with a warning, and let no bot act on it.** It has changed no trust and no
