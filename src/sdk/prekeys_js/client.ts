@@ -47,7 +47,11 @@ export type ReadOptions = StaleOptions & {
 };
 /** `list` adds the ids of the one-time prekeys, or the signed prekey and the last-resort keys. */
 export type CountOptions = StaleOptions & { list?: readonly ("ids" | "reusable_keys")[] };
-export type FetchOptions = ReadOptions & { kinds?: string[]; devices?: readonly wire.DeviceId[]; skipUnknownDevices?: boolean };
+export type FetchOptions = ReadOptions & {
+  kinds?: string[];
+  devices?: readonly wire.DeviceId[];
+  skipUnknownDevices?: boolean;
+};
 /** The epoch rises when the cluster is restored from a backup. */
 export type Reply<T> = T & { epoch: number };
 export type Outcomes<T> = Map<string, T | RefusedError | UnavailableError>;
@@ -78,7 +82,12 @@ export class Client {
    * knows. Send `identity_key` and `registration_id` every time, and `replace_identity_key` only in
    * a registration.
    */
-  async publish(user: string, device: wire.DeviceId, keys: wire.Keys, options?: WriteOptions): Promise<Reply<wire.Published>> {
+  async publish(
+    user: string,
+    device: wire.DeviceId,
+    keys: wire.Keys,
+    options?: WriteOptions,
+  ): Promise<Reply<wire.Published>> {
     const path = `${devicePath(user, device)}/keys`;
     const bodyAt = (time: number) => JSON.stringify({ ...keys, time });
     return this.#write((time) => ({ method: "POST", path, body: bodyAt(time), expects: "added" }), options);
@@ -134,7 +143,10 @@ export class Client {
    * Like {@link fetchBundles}, for any number of users in batches. Each user gets bundles or an
    * error.
    */
-  fetchBundlesOfMany(users: readonly string[], given?: Omit<FetchOptions, "devices" | "skipUnknownDevices">): Promise<Outcomes<wire.Fetched>> {
+  fetchBundlesOfMany(
+    users: readonly string[],
+    given?: Omit<FetchOptions, "devices" | "skipUnknownDevices">,
+  ): Promise<Outcomes<wire.Fetched>> {
     const options = { ...given, idempotencyKey: given?.idempotencyKey ?? crypto.randomUUID() };
     const bodyOf = (batch: string[]) => ({ kinds: options.kinds, users: batch.map((user) => ({ user })) });
     return this.#inBatches("/v1/bundles", users, bodyOf, (user) => this.fetchBundles(user, options), options);

@@ -281,7 +281,11 @@ await step("Oncekey is down, and the backend goes back to the table", async () =
 
   await outages.during(async () => {
     await ask("kill all nodes");
-    await Promise.all([writeWithoutPrekeys("dave"), writeWithPrekeys("carol"), assert.rejects(dave.sync(), { status: 503 })]);
+    await Promise.all([
+      writeWithoutPrekeys("dave"),
+      writeWithPrekeys("carol"),
+      assert.rejects(dave.sync(), { status: 503 }),
+    ]);
     await switchTo(0);
   });
 
