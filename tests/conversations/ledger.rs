@@ -33,8 +33,10 @@ pub(crate) struct Ledger {
     pub(crate) first_sessions: BTreeMap<(MessageId, Id), SessionId>,
     /// The first session that has begun with each one-time prekey of a device.
     pub(crate) prekey_sessions: BTreeMap<(Id, u32), SessionId>,
+    /// The restored devices whose discarded prekeys the servers may still hand out.
+    pub(crate) stale_prekeys: BTreeSet<Id>,
     /// The sessions that one of their devices has ended, or had when it was restored, and those
-    /// that share their one-time prekey with another.
+    /// whose prekey is discarded or has begun another.
     pub(crate) lost_sessions: BTreeSet<SessionId>,
     /// The sessions that an attacker has begun with a leaked identity key.
     pub(crate) forged_sessions: BTreeSet<SessionId>,

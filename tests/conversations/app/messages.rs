@@ -61,7 +61,9 @@ impl World {
     }
 
     pub(crate) async fn sync(&mut self, id: Id) -> Option<()> {
-        self.call(id, "syncs", async |messenger| messenger.sync().await.map(drop)).await
+        self.call(id, "syncs", async |messenger| messenger.sync().await.map(drop)).await?;
+        self.ledger.stale_prekeys.remove(&id);
+        Some(())
     }
 
     /// Empties the outbox, and returns how many envelopes it had.

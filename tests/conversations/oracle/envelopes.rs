@@ -118,7 +118,7 @@ impl World {
                 self.check_peer(from, to, self.now(), shown);
                 self.check_session(from, to, transmission.id, ciphertext.session);
                 self.check_message_key(from, ciphertext);
-                self.note_one_time_prekey(to, ciphertext);
+                self.note_prekeys(to, ciphertext);
                 self.installs[from].memory.met.insert(to);
                 if peer == UNKNOWN_SENDER {
                     self.violation(from, "sends a message to a user whom nobody has written to");
@@ -310,7 +310,11 @@ impl World {
         Some(parsed.message().one_time_prekey_id()?.0)
     }
 
-    fn note_one_time_prekey(&mut self, to: Id, ciphertext: &Ciphertext) {
+    fn note_prekeys(&mut self, to: Id, ciphertext: &Ciphertext) {
+        if ciphertext.handshake.is_some() && self.ledger.stale_prekeys.contains(&to) {
+            self.ledger.lost_sessions.insert(ciphertext.session);
+        }
+
         let Some(prekey) = self.one_time_prekey(to, ciphertext) else { return };
         let first = *self.ledger.prekey_sessions.entry((to, prekey)).or_insert(ciphertext.session);
         if first != ciphertext.session {

@@ -57,8 +57,11 @@ impl World {
             }
             TrustEventKind::SessionReplaced { .. } if is_old_copy => true,
             TrustEventKind::SessionReplaced { device } => {
+                // False keys end the sessions with the true devices.
+                let was_deceived = self.ledger.relation(peer, install.user).has_accepted_false_keys;
                 installs(device).into_iter().any(|other| {
-                    has(Cause::LostSessions(other))
+                    was_deceived
+                        || has(Cause::LostSessions(other))
                         || has(Cause::ForgedSession { from: id, to: other })
                 })
             }

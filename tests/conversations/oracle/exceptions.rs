@@ -54,7 +54,8 @@ pub(crate) enum Exception {
     ForwardSecrecy,
     /// A device with `SecurityFirst` has accepted a new account key of the recipient since.
     AccountChanged,
-    /// The message went to an impostor's keys.
+    /// The message went to an impostor's keys, or was written for them: the true key then looks like
+    /// that of a next owner.
     Attacked,
     /// A device with `SecurityFirst` says why the message waits. It arrives after the way out.
     Waiting,
@@ -99,11 +100,18 @@ impl World {
             self.have_missed_each_other(written.from, owed.to, sent, RESEND_WINDOW)
         });
 
+        let is_for_other_owner = self.is_reported_as_for_other_owner(owed);
+        let was_written_to_erased_user =
+            is_for_other_owner && self.ledger.erasures.contains_key(recipient.user);
+        let relation = self.ledger.relation(sender.user, recipient.user);
+        let was_written_for_false_keys =
+            is_for_other_owner && (relation.may_be_deceived || relation.has_accepted_false_keys);
+
         if written.cancelled_for.contains(recipient.user) {
             Some(Exception::Cancelled)
         } else if !recipient.is_current() {
             Some(Exception::RecipientLeft)
-        } else if (is_sender_erased && !knows_sender) || self.was_written_to_erased_user(owed) {
+        } else if (is_sender_erased && !knows_sender) || was_written_to_erased_user {
             Some(Exception::Erased)
         } else if has_left_long_ago {
             Some(Exception::Expired)
@@ -126,7 +134,7 @@ impl World {
             Some(Exception::AccountChanged)
         } else if delivery.first_sent.is_none() && self.is_unknown_to_receipt(owed) {
             Some(Exception::UnknownToReceipt)
-        } else if delivery.is_attacked {
+        } else if delivery.is_attacked || was_written_for_false_keys {
             Some(Exception::Attacked)
         } else if self.have_missed_each_other(written.from, owed.to, written.at, written.lifetime) {
             Some(Exception::Expired)
@@ -137,7 +145,7 @@ impl World {
         }
     }
 
-    fn was_written_to_erased_user(&self, owed: &Owed) -> bool {
+    fn is_reported_as_for_other_owner(&self, owed: &Owed) -> bool {
         let written = &self.ledger.messages[&owed.message];
         let peer = self.user(owed.to);
         let is_reported = self.installs[written.from].screen.undelivered.iter().any(|report| {
@@ -150,9 +158,7 @@ impl World {
         let was_accepted_later = acceptances.iter().any(|accepted| accepted.at >= written.at);
         let has_other_device =
             self.select(|install| install.user == self.user(written.from)).len() > 1;
-        self.ledger.erasures.contains_key(peer)
-            && is_reported
-            && (was_accepted_later || has_other_device)
+        is_reported && (was_accepted_later || has_other_device)
     }
 
     fn is_unknown_to_receipt(&self, owed: &Owed) -> bool {

@@ -80,6 +80,7 @@ impl World {
         let newer = std::mem::replace(&mut install.memory, memory);
         install.memory.anonymous.retain(|peer| newer.anonymous.contains(peer));
         install.restores += 1;
+        self.ledger.stale_prekeys.insert(id);
         for peer in USERS {
             self.note_lost_sessions(id, peer);
             // A device that this one has just paired may still wait for the code that is lost now.
