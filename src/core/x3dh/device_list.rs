@@ -3,14 +3,16 @@
 //! ```text
 //! bytes = lp(user) ‖ u64 seq ‖ prev_hash[32] ‖ u16 count
 //!       ‖ count × (u32 device ‖ u8 kind ‖ lp(IK) ‖ lp(AK) ‖ u64 added_at)
-//!       ‖ [u16 count ‖ count × (u32 device ‖ u8 kind ‖ IK[32] ‖ u64 left_at) ‖ appended]
+//!       ‖ [u16 count ‖ count × (u32 device ‖ u8 kind ‖ IK[32] ‖ u64 left_at)
+//!          ‖ u8 count ‖ count × UK[32] ‖ appended]
 //! hash  = SHA-256(lp("Oncekey v1 devices") ‖ bytes)
 //! ```
 //!
 //! `lp(x)` is `x` with a 16-bit length prefix, and all integers are big-endian. The part in
-//! brackets names the devices that have *departed*, and version 0.1.0 leaves it out. A later
-//! version may put fields into `appended`, which this one verifies, hashes and otherwise ignores.
-//! It does not copy them into a list that it signs, because it cannot vouch for them.
+//! brackets names the devices that have *departed* and the account keys that resets have replaced,
+//! and version 0.1.0 leaves it out. A later version may put fields into `appended`, which this one
+//! verifies, hashes and otherwise ignores. It does not copy them into a list that it signs, because
+//! it cannot vouch for them.
 //!
 //! The user's account key (UK) signs `lp("Oncekey v1 devices") ‖ bytes`. IK and AK are a device's
 //! identity key and authentication key. The lists of a user form a hash chain: `prev_hash` is the
@@ -39,6 +41,10 @@ const LABEL_DEVICES: &str = "Oncekey v1 devices";
 /// The most devices that a list names as departed. A reset of the account key adds all devices of
 /// the previous list to those that have departed before.
 pub const DEPARTED_MAX: usize = 2 * limits::DEVICES_PER_USER_MAX;
+const DEPARTED_BYTES: usize = 4 + 33 + 8;
+
+/// The most account keys that a list names as replaced.
+pub const FORMER_ACCOUNTS_MAX: usize = 16;
 
 /// The zeros that a user's first list has in place of the hash of a previous one.
 pub const FIRST_PREV_HASH: DeviceListHash = DeviceListHash([0; 32]);
@@ -186,15 +192,19 @@ impl DeviceList {
         Self { user, seq, prev_hash, devices, appended: Vec::new() }.checked()
     }
 
-    /// Names these devices as departed, or the last [`DEPARTED_MAX`] of them.
+    /// Names the last [`DEPARTED_MAX`] of the `departed` devices, and the last
+    /// [`FORMER_ACCOUNTS_MAX`] of the account keys that resets have replaced.
     #[must_use]
-    pub fn with_departed(self, departed: &[DepartedDevice]) -> Self {
+    pub fn with_history(self, departed: &[DepartedDevice], former_accounts: &[[u8; 32]]) -> Self {
         let departed = &departed[departed.len().saturating_sub(DEPARTED_MAX)..];
         let mut writer = Writer::default().u16(u16::try_from(departed.len()).unwrap_or(u16::MAX));
         for DepartedDevice { device, identity, left_at } in departed {
             writer = writer.u32(device.0).raw(&identity.to_tagged_bytes()).u64(left_at.0);
         }
-        Self { appended: writer.finish(), ..self }
+
+        let keys = &former_accounts[former_accounts.len().saturating_sub(FORMER_ACCOUNTS_MAX)..];
+        let writer = writer.u8(u8::try_from(keys.len()).unwrap_or(u8::MAX));
+        Self { appended: writer.raw(keys.as_flattened()).finish(), ..self }
     }
 
     /// Parses a list and validates its keys.
@@ -260,8 +270,8 @@ impl DeviceList {
         &self.devices
     }
 
-    /// Whether the list says which devices have departed, even if there are none.
-    pub fn has_departures(&self) -> bool {
+    /// Whether the list says which devices and account keys are gone, even if there are none.
+    pub fn has_history(&self) -> bool {
         !self.appended.is_empty()
     }
 
@@ -276,6 +286,19 @@ impl DeviceList {
             Some(DepartedDevice { device, identity, left_at: UnixSeconds(reader.u64().ok()?) })
         };
         (0..count.min(DEPARTED_MAX)).map(next).collect::<Option<_>>().unwrap_or_default()
+    }
+
+    /// The bytes of the account keys that resets have replaced, the oldest first. There are none if
+    /// that part is missing or malformed.
+    pub fn former_accounts(&self) -> &[[u8; 32]] {
+        let mut reader = Reader::new(&self.appended);
+        let mut read = || {
+            let departed = usize::from(reader.u16()?);
+            reader.take(departed * DEPARTED_BYTES)?;
+            let count = usize::from(reader.u8()?);
+            reader.take(count * 32)
+        };
+        read().map_or(&[], |keys| keys.as_chunks().0)
     }
 
     /// Signs the label and the bytes of the list with the user's account key.

@@ -89,6 +89,9 @@ pub struct TrustRecord {
     pub(crate) pin: Pin,
     /// The devices that have left the pinned list, the latest last.
     pub(crate) former_devices: Vec<FormerDevice>,
+    /// The account key that was in use before, until a list of the present one is pinned.
+    #[serde(default, with = "encoding")]
+    pub(crate) replaced: Option<AccountPublic>,
     /// A different account key, which the local user is asked to accept or reject.
     pub(crate) offer: Option<Offer>,
     /// Set while we cannot tell which account key is right. The local user is then asked about
@@ -170,6 +173,7 @@ impl TrustRecord {
             is_unsynced: false,
             pin: Pin::default(),
             former_devices: Vec::new(),
+            replaced: None,
             offer: None,
             withdrawn: None,
             log: LogCheck::default(),
@@ -479,17 +483,16 @@ impl TrustRecord {
         // The erasure may have gone unseen. Then the first list of the new key gives it away.
         let former = || earlier.former_devices.iter();
         let awaits_list = former().any(|former| former.departure == Departure::AwaitsList);
-        let had_devices = awaits_list || earlier.list().is_some();
-        if self.is_own || !had_devices {
-            // If the old key has come without a list, as in a contact code, no list can tell.
-            return (has_new_key && !self.is_own).then_some(Reason::AccountChanged);
+        let old_key = earlier.replaced.or(earlier.account().filter(|_| has_new_key));
+        if self.is_own || (old_key.is_none() && !awaits_list) {
+            return None;
         }
         let new = self.list().filter(|_| has_new_key || earlier.list().is_none())?;
 
         // Former devices count too, because the user may return from a false key to the true one.
         let listed = earlier.listed().iter().map(|listed| (listed.device, listed.identity));
         let known = former().map(|former| (former.device, former.identity)).chain(listed);
-        (!new.may_continue(known, earlier.list())).then_some(Reason::AccountChanged)
+        (!new.may_continue(old_key, known, earlier.list())).then_some(Reason::AccountChanged)
     }
 
     /// Whether the servers have no device of a user whose account key is known.

@@ -264,19 +264,22 @@ fn a_device_list_has_exactly_one_encoding() {
 }
 
 #[test]
-fn a_device_list_names_the_last_departed_devices_after_the_listed_ones() {
+fn a_device_list_names_the_last_departed_devices_and_account_keys_after_the_listed_devices() {
     let plain = DeviceList::new(&address(b"bob", 0), Seq(1), FIRST_PREV_HASH, vec![listed(1, 1)]);
     let plain = plain.expect("a good list");
     let identity = listed(2, 2).identity;
     let left = |id| DepartedDevice { device: DeviceId(id), identity, left_at: UnixSeconds(7) };
     let departed = Vec::from_iter((0..70).map(left));
+    let keys = Vec::from_iter((0..20).map(|number| [number; 32]));
 
-    let bytes = plain.clone().with_departed(&departed).to_bytes();
+    let bytes = plain.clone().with_history(&departed, &keys).to_bytes();
     assert!(bytes.starts_with(&plain.to_bytes()));
-    assert_eq!(DeviceList::from_bytes(&bytes).expect("a good list").departed(), departed[6..]);
+    let whole = DeviceList::from_bytes(&bytes).expect("a good list");
+    assert_eq!((&whole.departed()[..], whole.former_accounts()), (&departed[6..], &keys[4..]));
 
-    let cut = DeviceList::from_bytes(&bytes[..bytes.len() - 1]).expect("still a list");
+    let cut = DeviceList::from_bytes(&bytes[..bytes.len() - 16 * 32 - 2]).expect("still a list");
     assert_eq!((cut.devices(), cut.departed()), (plain.devices(), vec![]));
+    assert!(cut.former_accounts().is_empty());
 }
 
 #[test]

@@ -16,7 +16,7 @@ use oncekey_types::{
 use oncekey_x3dh::{
     Address,
     device_list::{
-        DEPARTED_MAX, DepartedDevice, DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice,
+        DepartedDevice, DeviceList, DeviceListError, FIRST_PREV_HASH, ListedDevice,
         SuccessionError, VerifiedDeviceList,
     },
     keys::{AccountKeyPair, AccountPublic, IdentityPublic, KeyError, Signature},
@@ -178,14 +178,18 @@ impl PinnedDeviceList {
         }
     }
 
-    /// Whether this list, of a new account key, can belong to the account that had these `devices`
-    /// and this `old` list. A reset names the old devices, and the next owner of a name does not.
+    /// Whether this list can belong to the account that had this `key`, these `devices` and this
+    /// `old` list. A reset names the old key, and the next owner of a name does not.
     pub(crate) fn may_continue(
         &self,
+        key: Option<AccountPublic>,
         mut devices: impl Iterator<Item = (DeviceId, IdentityPublic)>,
         old: Option<&Self>,
     ) -> bool {
-        if devices.any(|(id, key)| self.has(id, &key) || self.has_departed(id, &key)) {
+        let former_accounts = self.list.list().former_accounts();
+        if key.is_some_and(|key| key == self.account || former_accounts.contains(key.as_bytes()))
+            || devices.any(|(id, key)| self.has(id, &key) || self.has_departed(id, &key))
+        {
             return true;
         }
 
@@ -196,7 +200,7 @@ impl PinnedDeviceList {
                 Ok(()) | Err(SuccessionError::Gap { .. })
             )
         };
-        !self.list.list().has_departures() && self.seq() > Seq(1) && old.is_none_or(follows)
+        !self.list.list().has_history() && self.seq() > Seq(1) && old.is_none_or(follows)
     }
 
     /// Checks that this list may take the place of `pinned`.
@@ -302,29 +306,23 @@ impl PinnedDeviceList {
             }
         }
 
-        // The first entry outlasts the 30 days. After a reset, that is the old first device, by
-        // which a contact who has long been away tells the reset from a new owner of the name.
-        let old_first = listed.iter().min_by_key(|old| old.added_at).filter(|_| is_other_account);
-        let first =
-            old_first.map(|old| old.identity).or(departed.first().map(|left| left.identity));
         departed.retain_mut(|left| {
             // A reset copies what the thief of the old key may have written.
             left.left_at = left.left_at.min(now);
-            let is_recent = now.0 - left.left_at.0 < DEPARTED_FOR_S;
-            is_recent || stays(left.device, &left.identity) || Some(left.identity) == first
+            now.0 - left.left_at.0 < DEPARTED_FOR_S || stays(left.device, &left.identity)
         });
 
-        // A full list drops its oldest entries, except the first and those that are still listed.
-        departed.sort_by_key(|left| Some(left.identity) != first);
-        while departed.len() > DEPARTED_MAX
-            && let Some(oldest) =
-                departed[1..].iter().position(|left| !stays(left.device, &left.identity))
-        {
-            departed.remove(oldest + 1);
-        }
+        // A full list drops its oldest entries, except those that are still listed.
+        departed.sort_by_key(|left| stays(left.device, &left.identity));
 
-        let list = DeviceList::new(signer, seq, prev_hash, devices)?;
-        let list = if previous.is_some() { list.with_departed(&departed) } else { list };
+        let mut former_accounts = previous.map_or(Vec::new(), |old| old.former_accounts().to_vec());
+        let replaced = current.filter(|_| is_other_account);
+        former_accounts.extend(replaced.map(|old| *old.account.as_bytes()));
+
+        let mut list = DeviceList::new(signer, seq, prev_hash, devices)?;
+        if previous.is_some() {
+            list = list.with_history(&departed, &former_accounts);
+        }
         let signature = list.sign(account);
         let list = list.verify(account.public(), &signature).map_err(DeviceListError::from)?;
         Ok(Some(Self::new(*account.public(), list, signature)))

@@ -145,6 +145,7 @@ impl<'a> Transition<'a> {
             return;
         }
 
+        record.replaced = record.replaced.or(former).filter(|_| record.is_known);
         record.log.end_dispute();
         record.events.delete(|cause| matches!(cause, Cause::Devices { .. } | Cause::Reset(_)));
         // Keep the access key, which may still work. Access keys are ranked by the sequence number
@@ -214,6 +215,7 @@ impl<'a> Transition<'a> {
     /// that are not on it.
     pub(super) fn pin_list(&mut self, list: &PinnedDeviceList, epoch: Epoch) {
         self.update_former_devices(list);
+        self.record.replaced = None;
         self.record.pin.list = Some(list.clone());
         self.record.pin.epoch = epoch;
         self.note_list(*list.account(), list.seq());

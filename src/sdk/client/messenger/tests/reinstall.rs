@@ -102,12 +102,34 @@ async fn a_sync_removes_the_old_devices_after_a_reset_that_has_waited_and_was_in
 }
 
 #[tokio::test]
-async fn a_reinstall_of_long_ago_is_not_taken_for_the_next_owner_of_the_name() {
+#[ignore = "slow"]
+async fn a_device_that_knows_only_the_old_account_key_carries_its_message_over_a_reinstall() {
+    for accepts_on_laptop in [true, false] {
+        let world = World::new();
+        let (alice, _lost) = world.conversation().await;
+        let phone = reinstall(&world, "bob/2").await;
+        let laptop = world.pair(&alice, "alice/2").await;
+        world.settle(&[&alice, &laptop]).await;
+
+        let undecided = unsent("bob", Reason::Undecided);
+        assert_eq!(world.write(&laptop, "bob", "waiting").await, undecided);
+        world.settle(&[&laptop, &alice]).await;
+        let asked = if accepts_on_laptop { &laptop } else { &alice };
+        asked.resolve(&last_event(asked).await, TrustDecision::Accept).await.unwrap();
+        world.settle(&[&alice, &laptop]).await;
+        laptop.sync().await.unwrap();
+        world.settle(&[&laptop, &phone]).await;
+        assert!(read(&phone).await.contains(&"alice: waiting".to_owned()));
+    }
+}
+
+#[tokio::test]
+async fn reinstalls_of_long_ago_are_not_taken_for_the_next_owner_of_the_name() {
     let world = World::new();
     let (alice, _lost) = world.conversation().await;
-    let phone = reinstall(&world, "bob/2").await;
+    reinstall(&world, "bob/2").await;
     world.pass(40 * DAY);
-    world.pair(&phone, "bob/3").await;
+    let phone = reinstall(&world, "bob/3").await;
 
     assert_eq!(world.write(&alice, "bob", "waiting").await, unsent("bob", Reason::Undecided));
     accept_new_key(&alice).await;
