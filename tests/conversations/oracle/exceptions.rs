@@ -104,8 +104,9 @@ impl World {
         let was_written_to_erased_user =
             is_for_other_owner && self.ledger.erasures.contains_key(recipient.user);
         let relation = self.ledger.relation(sender.user, recipient.user);
-        let was_written_for_false_keys =
-            is_for_other_owner && (relation.may_be_deceived || relation.has_accepted_false_keys);
+        let had_true_key = written.account_keys.contains_key(recipient.user);
+        let was_written_for_false_keys = is_for_other_owner
+            && ((relation.may_be_deceived && !had_true_key) || relation.has_accepted_false_keys);
 
         if written.cancelled_for.contains(recipient.user) {
             Some(Exception::Cancelled)
