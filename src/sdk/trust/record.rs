@@ -89,7 +89,7 @@ pub struct TrustRecord {
     pub(crate) pin: Pin,
     /// The devices that have left the pinned list, the latest last.
     pub(crate) former_devices: Vec<FormerDevice>,
-    /// The account key that was in use before, until a list of the present one is pinned.
+    /// The first account key that has gone out of use since a list was last pinned.
     #[serde(default, with = "encoding")]
     pub(crate) replaced: Option<AccountPublic>,
     /// A different account key, which the local user is asked to accept or reject.
@@ -467,7 +467,8 @@ impl TrustRecord {
 
     /// Whether the account key in use has changed since `earlier`.
     pub fn has_new_key_since(&self, earlier: &Self) -> bool {
-        earlier.account().or(earlier.withdrawn).zip(self.account()).is_some_and(|(a, b)| a != b)
+        let old = earlier.account().or(earlier.withdrawn).or(earlier.replaced);
+        old.zip(self.account()).is_some_and(|(old, new)| old != new)
     }
 
     /// Why the messages that were written up to `earlier` must go to no further device, if the
@@ -487,12 +488,17 @@ impl TrustRecord {
         if self.is_own || (old_key.is_none() && !awaits_list) {
             return None;
         }
+        // Messages may wait for two keys that came without a list, and only the first is remembered.
+        if has_new_key && !awaits_list && earlier.replaced.and(earlier.account()).is_some() {
+            return Some(Reason::AccountChanged);
+        }
         let new = self.list().filter(|_| has_new_key || earlier.list().is_none())?;
 
         // Former devices count too, because the user may return from a false key to the true one.
         let listed = earlier.listed().iter().map(|listed| (listed.device, listed.identity));
-        let known = former().map(|former| (former.device, former.identity)).chain(listed);
-        (!new.may_continue(old_key, known, earlier.list())).then_some(Reason::AccountChanged)
+        let former = former().map(|former| (former.device, former.identity));
+        let known = Vec::from_iter(former.chain(listed));
+        (!new.may_continue(old_key, &known, earlier.list())).then_some(Reason::AccountChanged)
     }
 
     /// Whether the servers have no device of a user whose account key is known.

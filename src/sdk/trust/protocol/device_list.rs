@@ -183,12 +183,12 @@ impl PinnedDeviceList {
     pub(crate) fn may_continue(
         &self,
         key: Option<AccountPublic>,
-        mut devices: impl Iterator<Item = (DeviceId, IdentityPublic)>,
+        devices: &[(DeviceId, IdentityPublic)],
         old: Option<&Self>,
     ) -> bool {
         let former_accounts = self.list.list().former_accounts();
         if key.is_some_and(|key| key == self.account || former_accounts.contains(key.as_bytes()))
-            || devices.any(|(id, key)| self.has(id, &key) || self.has_departed(id, &key))
+            || devices.iter().any(|(id, key)| self.has(*id, key) || self.has_departed(*id, key))
         {
             return true;
         }
@@ -200,7 +200,8 @@ impl PinnedDeviceList {
                 Ok(()) | Err(SuccessionError::Gap { .. })
             )
         };
-        !self.list.list().has_history() && self.seq() > Seq(1) && old.is_none_or(follows)
+        let may_follow = old.map_or(!devices.is_empty(), follows);
+        !self.list.list().has_history() && self.seq() > Seq(1) && may_follow
     }
 
     /// Checks that this list may take the place of `pinned`.

@@ -64,8 +64,8 @@ pub(super) async fn advance(
 ) -> Result<Option<TimestampMs>, WriteError> {
     // The thief of the old key can still sign lists, but the servers limit their rate.
     for _ in 0..limits::WRITE_ATTEMPTS_MAX {
-        // We need not trust this list. A reset continues its chain, and names its devices as
-        // departed.
+        // We need not trust this list. A reset continues its chain, and names its key and its
+        // devices as gone.
         let shown = own_list::unchecked(core).await?.or(old_list.clone());
         if !is_retry_of_finished_reset(core, shown.as_ref()).await? {
             let (next, list) = sign_new_list(core, shown).await?;

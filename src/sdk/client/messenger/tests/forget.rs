@@ -250,3 +250,25 @@ async fn a_message_waits_for_a_user_whom_a_restore_of_the_cluster_has_lost() {
     world.settle(&[&alice, &bob]).await;
     assert_eq!(read(&bob).await, ["alice: there?"]);
 }
+
+#[tokio::test]
+async fn the_next_owner_gets_nothing_after_the_old_key_has_gone_with_its_device() {
+    let world = World::new();
+    let alice = world.first("alice/1").await;
+    let laptop = world.pair(&alice, "alice/2").await;
+    let _bob = world.first("bob/1").await;
+    world.settle(&[&alice, &laptop]).await;
+    laptop.devices("bob").await.unwrap();
+    world.settle(&[&laptop, &alice]).await;
+    world.server.erase("bob");
+    let next_owner = world.first("bob/2").await;
+
+    assert_eq!(world.write(&alice, "bob", "waiting").await, unsent("bob", Reason::Undecided));
+    alice.remove_device(2).await.unwrap();
+    let mut events = alice.trust_events().await.unwrap();
+    events.retain(|event| event.needs_decision());
+    alice.resolve(&events[0], TrustDecision::Accept).await.unwrap();
+    world.write(&alice, "bob", "who is this?").await;
+    world.settle(&[&alice, &next_owner]).await;
+    assert_eq!(read(&next_owner).await, ["alice: who is this?"]);
+}
