@@ -29,12 +29,13 @@ def before_call(context, case, kwargs):
     if isinstance(epoch, int) and epoch >= 2**63:
         case.body = {**case.body, "epoch": 2**64}
 
-    # A node ignores unknown headers, and schemathesis allows that if the known ones fit their
-    # schemas. But it compares the text of this header with the schema of an integer.
-    if "x-schemathesis-unknown-property" in case.headers:
-        case.headers.pop(ON_BEHALF_OF_DEVICE, None)
-
     # A request that acts on behalf of somebody needs the percent-encoded name of a user.
     names_sender = ON_BEHALF_OF in case.headers or ON_BEHALF_OF_DEVICE in case.headers
     if names_sender and case.meta.generation.mode.is_positive:
         case.headers[ON_BEHALF_OF] = "alice"
+
+    # A device is a number or a name, so its schema has no type, and allows what a node refuses.
+    if ON_BEHALF_OF_DEVICE in case.headers and case.meta.generation.mode.is_positive:
+        case.headers[ON_BEHALF_OF_DEVICE] = "Zo%C3%AB"
+    if len(str(case.path_parameters.get("device"))) > 64:
+        case.path_parameters["device"] = "Zo%C3%AB"
