@@ -11,7 +11,7 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use oncekey_state_machine::{
     BundleMode, Checksum, IdempotencyIndex, apply_next,
-    command::{Batch, Caller, Command, Fetch, Policy, PublishKeys},
+    command::{Batch, Caller, Command, Devices, Fetch, Policy, PublishKeys},
     outcome::Outcome,
     state::{ReadFault, StateRead},
 };
@@ -139,7 +139,7 @@ impl StateRead for Records<'_> {
 fn fetch(number: u32) -> Command {
     Command::Fetch(Fetch {
         user: user_id(number),
-        devices: None,
+        devices: Devices::All,
         kinds: vec![PreKeyKind::X25519],
         caller: Caller::Identified(
             CallerId::new(format!("caller-{}", number % FETCHES / USERS)).unwrap(),
