@@ -162,6 +162,12 @@ export async function erasure(place, read = readPrivateFiles) {
   const [ann, ben, name] = await pair(place);
   const files = () => read(`${place.folder}/${ben.address}`);
   const used = async () => (await files()).reduce((sum, bytes) => sum + bytes.filter(Boolean).length, 0);
+
+  // The first message also stores a session and a contact, which stay.
+  await ann.send("0", [name], "hello");
+  await carry(ann, ben);
+  await ben.acknowledgeAll(await ben.inbox());
+
   const before = await used();
   await ann.send("1", [name], new Uint8Array(60_000));
   await carry(ann, ben);
