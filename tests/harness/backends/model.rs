@@ -108,7 +108,12 @@ fn levels(pools: &[PoolCount]) -> Levels {
         count: pool.count as usize,
         last_resort: pool.last_resort_id.map(|id| id.0),
     };
-    pools.iter().map(|pool| (pool.kind, level(pool))).collect()
+    pools.iter().map(|pool| (pool.kind, level(pool))).filter(has_keys).collect()
+}
+
+/// The API may list a kind without keys or leave it out, and both mean the same.
+fn has_keys((_, level): &(PreKeyKind, Level)) -> bool {
+    level.count > 0 || level.last_resort.is_some()
 }
 
 pub(super) struct Checker {
@@ -330,7 +335,7 @@ impl Device {
     fn levels(&self) -> Levels {
         let level =
             |pool: &Pool| Level { count: pool.waiting.len(), last_resort: pool.last_resort.id };
-        self.pools.iter().map(|(kind, pool)| (*kind, level(pool))).collect()
+        self.pools.iter().map(|(kind, pool)| (*kind, level(pool))).filter(has_keys).collect()
     }
 }
 
