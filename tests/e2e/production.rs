@@ -1,5 +1,5 @@
-//! Sets up the cluster of `docs/operate/production.md`, and follows the page on the transparency
-//! log and the procedures of the runbook on it. Devices use the cluster after each.
+//! Sets up the cluster of `docs/operate/production.md`, and follows the pages on the transparency
+//! log, on recovery and on leaked secrets. Devices use the cluster after each procedure.
 //!
 //! A shell runs the commands as written. The tests change only host names, ports and the folder
 //! for data, and confirm a restore with `--yes`.
@@ -211,9 +211,9 @@ impl Production {
         steps.finish()
     }
 
-    /// Follows the runbook, for a cluster of which the `survivors` still have their disks.
+    /// Follows the procedure for a cluster of which the `survivors` still have their disks.
     async fn rebuild(&mut self, survivors: &[usize]) -> Result<()> {
-        let mut steps = Steps::of_runbook(LOST_QUORUM)?;
+        let mut steps = Steps::of_procedure(LOST_QUORUM)?;
         self.start_nodes(&mut steps, &[4, 5, 6]).await?;
 
         self.site.run(&steps.block()?).await?;
@@ -256,7 +256,7 @@ fn the_production_page_has_six_commands_and_two_for_backups() -> Result<()> {
 }
 
 #[test]
-fn every_procedure_of_the_runbook_that_has_commands_has_a_test() -> Result<()> {
+fn every_procedure_that_has_commands_has_a_test() -> Result<()> {
     let mut tested =
         [LOST_NODE, LOST_REGION, LOST_QUORUM, LEAKED_OPERATOR_CERTIFICATE, LEAKED_NODE_KEY];
     tested.sort_unstable();
@@ -270,7 +270,7 @@ async fn a_lost_node_is_replaced_under_its_host_name() -> Result<()> {
     cluster.site.destroy(Node(3))?;
     cluster.site.wait_for(STATUS, "#node-down").await?;
 
-    let mut steps = Steps::of_runbook(LOST_NODE)?;
+    let mut steps = Steps::of_procedure(LOST_NODE)?;
     cluster.start_nodes(&mut steps, &[3]).await?;
     cluster.site.wait_for(STATUS, "joining").await?;
     cluster.site.run(&steps.block()?).await?;
@@ -292,7 +292,7 @@ async fn a_lost_region_is_survived_and_replaced() -> Result<()> {
         let backup = cluster.site.run("oncekey backup --to backups").await?;
         ensure!(backup.contains("2 users with 2 devices"), "{backup}");
 
-        let mut steps = Steps::of_runbook(LOST_REGION)?;
+        let mut steps = Steps::of_procedure(LOST_REGION)?;
         cluster.start_nodes(&mut steps, &[4]).await?;
         cluster.site.wait_for(STATUS, "joining").await?;
         cluster.site.run(&steps.block()?).await?;
@@ -393,12 +393,12 @@ async fn leaked_certificates_are_revoked_without_a_restart() -> Result<()> {
     let mut cluster = Production::set_up(&[APPS]).await?;
     cluster.site.run("cp operator.pem stolen.pem").await?;
 
-    let mut steps = Steps::of_runbook(LEAKED_OPERATOR_CERTIFICATE)?;
+    let mut steps = Steps::of_procedure(LEAKED_OPERATOR_CERTIFICATE)?;
     cluster.site.run(&steps.block()?).await?;
     cluster.copy_to_all_nodes(&steps.files()?)?;
     steps.finish()?;
 
-    let mut steps = Steps::of_runbook(LEAKED_NODE_KEY)?;
+    let mut steps = Steps::of_procedure(LEAKED_NODE_KEY)?;
     cluster.site.run(&steps.block()?).await?;
     cluster.copy_to_all_nodes(&steps.files()?)?;
     cluster.site.wait_for(STATUS, "#node-down").await?;

@@ -2,7 +2,7 @@
 //! to.
 //!
 //! Four designs of a prekey server get the same first contacts from three continents, through
-//! `Messenger`. `docs/concepts/designs.md` describes them, and has the results.
+//! `Messenger`. `docs/measured/designs.md` describes them, and has the results.
 
 mod chart;
 mod contacts;

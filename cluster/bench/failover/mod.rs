@@ -2,7 +2,7 @@
 //!
 //! Each run of the [`experiment`] starts its own [`servers`]. [`measure`] injects the fault while
 //! the [`clients`] fetch, and counts from their [`history`]. The [`tables`] and the [`chart`] are
-//! made from the raw results alone. `docs/concepts/failover.md` publishes them.
+//! made from the raw results alone. `docs/measured/failover.md` publishes them.
 
 mod chart;
 mod clients;

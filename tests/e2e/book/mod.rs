@@ -17,14 +17,15 @@ use self::page::{NOT_RUN, Page};
 use crate::support::file;
 
 /// The pages whose commands are run outside this module, each with the file of its test.
-const RUN_ELSEWHERE: [(&str, &str); 8] = [
+const RUN_ELSEWHERE: [(&str, &str); 9] = [
     ("docs/build/libsignal.md", "tests/interop/prekeys_js.rs"),
     ("docs/backend/migration.md", "tests/interop/migration.rs"),
     ("docs/backend/synapse.md", "tests/interop/synapse.rs"),
     ("docs/build/mls.md", "tests/interop/prekeys_js.rs"),
     ("docs/operate/kubernetes.md", "tests/interop/kubernetes/applied.rs"),
+    ("docs/operate/leaks.md", "tests/e2e/production.rs"),
     ("docs/operate/production.md", "tests/e2e/production.rs"),
-    ("docs/operate/runbook.md", "tests/e2e/production.rs"),
+    ("docs/operate/recovery.md", "tests/e2e/production.rs"),
     ("docs/operate/transparency-log.md", "tests/e2e/production.rs"),
 ];
 

@@ -39,9 +39,9 @@ impl Steps {
         Ok(Self::parse(section.with_context(|| format!("{page} has no heading {title:?}"))?))
     }
 
-    pub(super) fn of_runbook(title: &str) -> Result<Self> {
+    pub(super) fn of_procedure(title: &str) -> Result<Self> {
         let procedure = procedures()?.remove(title);
-        procedure.with_context(|| format!("the runbook has no commands under {title:?}"))
+        procedure.with_context(|| format!("no procedure has the title {title:?}"))
     }
 
     fn parse(text: &str) -> Self {
@@ -70,10 +70,11 @@ impl Steps {
     }
 }
 
-/// The sections of the runbook that have commands, by title.
+/// The sections about recovery and leaked secrets that have commands, by title.
 pub(super) fn procedures() -> Result<BTreeMap<String, Steps>> {
     let mut procedures = BTreeMap::new();
-    for section in read("runbook.md")?.split("\n##").filter(|section| section.contains("```sh")) {
+    let pages = read("recovery.md")? + &read("leaks.md")?;
+    for section in pages.split("\n##").filter(|section| section.contains("```sh")) {
         let (title, body) = section.split_once('\n').context("a section is empty")?;
         procedures.insert(title.trim_start_matches(['#', ' ']).to_owned(), Steps::parse(body));
     }
