@@ -32,7 +32,7 @@ Examples:
   cargo xtask soak --minutes 60
   cargo xtask soak --minutes 5 --only prop_conversations
 
-The output ends with the table for docs/internals/testing.md, and with a command that repeats each failure.
+The output ends with a table of the results, and with a command that repeats each failure.
 The exit code is 1 if a search has failed. What was left out, also for lack of time, is no failure:
 the last line lists it as NOT RUN, and says ok only if everything ran.";
 

@@ -1,4 +1,4 @@
-//! The table with which a soak ends. It is Markdown, for `docs/internals/testing.md`.
+//! The table with which a soak ends. It is Markdown, for the message of a release's tag.
 
 use std::{
     thread,
