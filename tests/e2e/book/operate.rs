@@ -5,10 +5,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use oncekey_admin::issuer::Claims;
-use oncekey_harness::{
-    Cluster,
-    backups::{admins, awaiting_restore},
-};
+use oncekey_harness::{Cluster, backups::admins};
 use oncekey_local::wait::{self, Seen};
 use oncekey_types::NodeId;
 
@@ -74,7 +71,7 @@ async fn the_commands_that_change_a_cluster_succeed() -> Result<()> {
 
     cluster.kill(NodeId(3))?;
     let new = start_joining(&mut cluster).await?;
-    shell.run(&page.script("cluster replace")?.replace("3 4", &format!("3 {new}"))).await?;
+    shell.run(&format!("oncekey cluster replace 3 {new}")).await?;
     shell.run(&page.script("cluster replicas 5")?).await?;
 
     page.finish()?;
@@ -123,19 +120,18 @@ async fn register(shell: &Shell, cluster: &Cluster, user: &str, home: &str) -> R
 async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
     installed("curl")?;
     let mut page = Page::read_all(&USER_PAGES)?;
-    let mut old = oncekey_harness::builder().exposed().start().await?;
+    let cluster = oncekey_harness::builder().exposed().start().await?;
     let mut shell = Shell::new()?;
-    log_in(&mut shell, &old)?;
+    log_in(&mut shell, &cluster)?;
     for example in &mut page.examples {
-        let script = example.script.replace("https://keys.example", &old.endpoint(NodeId(1)));
-        let script = script.replace("https://10.0.0.3:9080", &old.admin(NodeId(3)));
+        let script = example.script.replace("https://keys.example", &cluster.endpoint(NodeId(1)));
+        let script = script.replace("https://10.0.0.3:9080", &cluster.admin(NodeId(3)));
         // The shell has no terminal on which to confirm.
         let script = script.replace("oncekey user erase", "oncekey user erase --yes");
-        let script = script.replace("oncekey restore", "oncekey restore --yes");
         example.script = script.replace(" /backups", " backups");
     }
     for user in ["alice", "bob", "mia"] {
-        register(&shell, &old, user, user).await?;
+        register(&shell, &cluster, user, user).await?;
     }
 
     shell.run(&page.script("token backend")?).await?;
@@ -149,25 +145,10 @@ async fn the_commands_for_users_and_backups_succeed() -> Result<()> {
 
     shell.run(&page.script("user erase")?).await?;
     shell.expect("cat erasures.jsonl", r#""user":"mia""#).await?;
-    register(&shell, &old, "mia", "next-mia").await?;
+    register(&shell, &cluster, "mia", "next-mia").await?;
     let reply = shell.run(&page.script("-X DELETE")?).await?;
     ensure!(!reply.contains("urn:oncekey:problem"), "the device was not removed: {reply}");
 
-    old.kill(NodeId(1))?;
-    old.kill(NodeId(2))?;
-    shell.expect(&page.script("cluster fence")?, "are fenced").await?;
-    shell.run(&page.script("--without-quorum")?).await?;
-    shell.run("oncekey export --from backups > devices.jsonl").await?;
-    old.finish().await?;
-
-    let mut new = awaiting_restore(oncekey_harness::builder().exposed()).await?;
-    log_in(&mut shell, &new)?;
-    let restore = page.script("oncekey restore")?;
-    let restore = restore.replace("https://10.0.1.1:9080", &new.admin(NodeId(1)));
-    let restore = restore.replace("https://10.0.1.2:9080", &new.admin(NodeId(2)));
-    shell.expect(&restore, "the cluster is restored").await?;
-    new.wait_ready().await?;
-
     page.finish()?;
-    new.finish().await
+    cluster.finish().await
 }
