@@ -83,6 +83,8 @@ impl World {
             mailbox: Vec::new(),
             online: Vec::new(),
             off_until: self.now(),
+            appeared: self.ledger.envelopes.len(),
+            has_returned: false,
             logged_out: None,
             removed: None,
             has_leaked_key: false,

@@ -99,8 +99,10 @@ pub(crate) enum Cause {
 pub(crate) struct Receipt {
     /// The device list that it names.
     pub(crate) list: Seq,
-    /// The installations from this number on did not exist when it was posted.
-    pub(crate) first_later: Id,
+    /// The number of its envelope.
+    pub(crate) envelope: usize,
+    /// `receive` has applied it at once.
+    pub(crate) is_taken: bool,
     /// Its device had departed, and `receive` has not taken it.
     pub(crate) may_be_void: bool,
 }
@@ -220,6 +222,8 @@ pub(crate) struct Delivery {
     pub(crate) is_blocked_by_sender: bool,
     /// One side has lost the session in which the message was sent.
     pub(crate) has_lost_session: bool,
+    /// The receiving device has logged out since the message was written. It may have returned.
+    pub(crate) has_met_logout: bool,
     /// It went to an impostor's keys.
     pub(crate) is_attacked: bool,
     /// How often the application has shown and acknowledged it.
@@ -232,8 +236,6 @@ pub(crate) struct Posted {
     pub(crate) from: Id,
     /// The installation whose identity key opens it.
     pub(crate) to: Id,
-    /// How many installations there were when it was posted.
-    pub(crate) installs: usize,
     pub(crate) message: Option<String>,
     pub(crate) packet: Packet,
     pub(crate) bytes: Vec<u8>,

@@ -72,6 +72,9 @@ pub(crate) struct Install {
     /// When it has synced, and emptied its mailbox and its outbox, without a fault.
     pub(crate) online: Vec<TimestampMs>,
     pub(crate) off_until: TimestampMs,
+    /// How many envelopes had been posted when it was installed, or returned after a logout.
+    pub(crate) appeared: usize,
+    pub(crate) has_returned: bool,
     pub(crate) logged_out: Option<TimestampMs>,
     pub(crate) removed: Option<TimestampMs>,
     pub(crate) has_leaked_key: bool,

@@ -9,7 +9,7 @@ use crate::{
     calls::{BACKUP_SECRET, keys_of, secret},
     clock::SECOND,
     ledger::{Cause, Id, User},
-    world::{Owner, Saved, World, folder},
+    world::{Owner, Saved, USERS, World, folder},
 };
 
 impl World {
@@ -191,27 +191,74 @@ impl World {
     pub(crate) async fn restore(&mut self, id: Id, saved: Saved) {
         // What only the inbox of the newer folder has would be lost with it.
         while self.read(id).await.is_none() {}
+        if !self.chance(0.3) {
+            return self.restore_backup(id, saved).await;
+        }
+
+        println!("  the folder of #{id} is replaced by its copy");
         self.note_restore(id, saved.memory);
-        let is_from_copy = self.chance(0.3);
+        let install = &mut self.installs[id];
+        install.messenger = None;
+        install.secret = saved.secret;
+        install.folder = saved.folder;
+        self.ledger.causes.insert((install.user, Cause::OldFolder(id)));
+        self.restart(id).await;
+    }
+
+    pub(crate) async fn restore_backup(&mut self, id: Id, saved: Saved) {
+        println!("  #{id} is restored from its backup");
+        self.note_restore(id, saved.memory);
         let config = self.config(self.installs[id].preset, &self.installs[id].skew);
         let install = &mut self.installs[id];
         install.messenger = None;
         install.secret = saved.secret;
-        if is_from_copy {
-            println!("  the folder of #{id} is replaced by its copy");
-            install.folder = saved.folder;
-            self.ledger.causes.insert((install.user, Cause::OldFolder(id)));
-            return self.restart(id).await;
-        }
-        println!("  #{id} is restored from its backup");
         install.folder = folder();
         install.memory.written.clear();
         install.memory.acknowledged.clear();
+
         let backup = (saved.backup, secret(&BACKUP_SECRET));
         let nodes = install.link.transport();
         let restored =
             Messenger::restore(&install.folder, secret(&install.secret), nodes, backup, config);
         install.messenger = Some(Arc::new(Box::pin(restored).await.unwrap()));
         self.sync(id).await;
+    }
+
+    /// Logs out, and carries the last envelopes. Returns `None` if the device cannot log out.
+    pub(crate) async fn log_out(&mut self, id: Id) -> Option<()> {
+        self.turn(id).await;
+        if self.insist(id, "logs out", async |messenger| messenger.log_out().await).await.is_none()
+        {
+            self.violation(id, "cannot log out");
+            return None;
+        }
+
+        let messenger = self.messenger(id);
+        for envelope in messenger.outbox().await.unwrap() {
+            let posted = self.check_envelope(id, &envelope);
+            // The application may stop first, and these envelopes are only in memory.
+            if !self.chance(self.faults.interruptions) {
+                self.carry(posted);
+            }
+        }
+        let is_ended = matches!(Box::pin(messenger.sync()).await, Err(Error::LoggedOut));
+        if !is_ended || USERS.into_iter().any(|user| self.has_on_disk(id, user)) {
+            self.violation(id, "keeps its key store after a logout");
+        }
+
+        self.installs[id].logged_out = Some(self.now());
+        for written in self.ledger.messages.values_mut() {
+            written.deliveries.entry(id).and_modify(|delivery| delivery.has_met_logout = true);
+        }
+        Some(())
+    }
+
+    /// Random bytes can spell a short name, so this looks only for the long ones.
+    pub(crate) fn has_on_disk(&self, id: Id, name: User) -> bool {
+        let mut files = std::fs::read_dir(&self.installs[id].folder).unwrap().map(Result::unwrap);
+        name.len() >= 5
+            && files.any(|file| {
+                String::from_utf8_lossy(&std::fs::read(file.path()).unwrap()).contains(name)
+            })
     }
 }

@@ -21,7 +21,6 @@ impl World {
             Some(Posted {
                 from,
                 to,
-                installs: self.installs.len(),
                 message: envelope.message_id.clone(),
                 packet,
                 bytes: envelope.bytes.clone(),
@@ -53,7 +52,20 @@ impl World {
         let sender = &self.installs[from];
         let peer = self.user(to);
         let is_new_reader = !written.readers.contains(&to) && !written.deliveries.contains_key(&to);
-        if !sender.is_honest() || !is_new_reader || peer == sender.user {
+        if !sender.is_honest() || !is_new_reader {
+            return;
+        }
+
+        // A copy of the folder from before the receipt knows nothing of it.
+        if self.is_later_device(message, to) && sender.restores == 0 {
+            let kind = match (peer == sender.user, self.installs[to].has_returned) {
+                (true, _) => "a later device of its own user",
+                (false, true) => "a device that has returned",
+                (false, false) => "a later device",
+            };
+            self.violation(from, &format!("sends a delivered message to {kind}: {message}"));
+        }
+        if peer == sender.user {
             return;
         }
 
@@ -73,20 +85,9 @@ impl World {
         let key = self.account_key_of(to);
         let has_reached_key =
             written.readers.iter().any(|other| self.account_key_of(*other) == key);
-        let mut reports = sender.screen.delivered.iter();
-        let was_delivered =
-            reports.any(|report| report.id == message && report.user.as_str() == peer);
-        // A copy of the folder from before the receipt knows nothing of it.
-        if was_delivered && !has_reached_key && sender.restores == 0 {
+        if self.is_reported_as_delivered(message, peer) && !has_reached_key && sender.restores == 0
+        {
             self.violation(from, &format!("sends a delivered message to a new key: {message}"));
-        }
-        let receipt = self.ledger.first_receipts.get(&(message.to_owned(), peer));
-        let is_later = receipt.is_some_and(|receipt| to >= receipt.first_later);
-        if was_delivered && is_later && sender.restores == 0 {
-            self.violation(
-                from,
-                &format!("sends a delivered message to a later device: {message}"),
-            );
         }
 
         // A sender who has not noticed a reset yet writes to the older key.
@@ -97,6 +98,30 @@ impl World {
         if sender.preset == Preset::SecurityFirst && (is_newer_key || is_second_key) {
             self.violation(from, &format!("carries a message over to a new key: {message}"));
         }
+    }
+
+    /// Whether `to` has appeared after a receipt that closes the message for its user. For the
+    /// holder of the account key, any receipt closes it for the own user too.
+    fn is_later_device(&self, message: &str, to: Id) -> bool {
+        let from = self.ledger.messages[message].from;
+        let sender = &self.installs[from];
+        let closes_for_all = self.user(to) == sender.user && sender.primary == from;
+
+        self.ledger.first_receipts.iter().any(|((confirmed, user), receipt)| {
+            // The application gets no report about its own user.
+            let is_applied = self.is_reported_as_delivered(message, user)
+                || (*user == sender.user && receipt.is_taken);
+            confirmed == message
+                && is_applied
+                && (*user == self.user(to) || closes_for_all)
+                && self.installs[to].appeared > receipt.envelope
+        })
+    }
+
+    fn is_reported_as_delivered(&self, message: &str, user: &str) -> bool {
+        let sender = &self.installs[self.ledger.messages[message].from];
+        let mut reports = sender.screen.delivered.iter();
+        reports.any(|report| report.id == message && report.user.as_str() == user)
     }
 
     fn check_packet(&mut self, &Posted { from, to, ref packet, .. }: &Posted) {
@@ -203,12 +228,12 @@ impl World {
 
     /// The receipt of a departed device confirms nothing, since a thief may have sent it. So the next
     /// one takes its place, unless the sender has reported the message as delivered.
-    fn note_receipts(&mut self, reply: &Posted, received: Received) {
+    fn note_receipts(&mut self, envelope: usize, reply: &Posted, received: Received) {
         let Body::Reply { receipts, .. } = &reply.packet.body else { return };
         let user = self.user(reply.from);
-        let may_be_void =
-            received != Received::Decrypted && !self.installs[reply.from].is_current();
-        let receipt = Receipt { list: reply.packet.list, first_later: reply.installs, may_be_void };
+        let is_taken = received == Received::Decrypted;
+        let may_be_void = !is_taken && !self.installs[reply.from].is_current();
+        let receipt = Receipt { list: reply.packet.list, envelope, is_taken, may_be_void };
         let reports = &self.installs[reply.to].screen.delivered;
 
         for posted in &self.ledger.envelopes {
@@ -238,14 +263,14 @@ impl World {
 
     /// Checks what `receive` has done with the envelope of this number, or with a damaged one.
     pub(crate) fn check_received(&mut self, id: Id, number: Option<usize>, received: Received) {
-        let posted = number.map(|number| self.ledger.envelopes[number].clone());
-        let Some(posted) = posted.filter(|posted| posted.to == id) else {
+        let Some(number) = number.filter(|number| self.ledger.envelopes[*number].to == id) else {
             if !matches!(received, Received::Refused(_)) {
                 self.violation(id, "takes an envelope that is damaged or another device's");
             }
             return;
         };
-        self.note_receipts(&posted, received);
+        let posted = self.ledger.envelopes[number].clone();
+        self.note_receipts(number, &posted, received);
         let now = self.now();
         if let Some(delivery) = self.ledger.delivery_mut(&posted)
             && received != Received::Duplicate

@@ -29,7 +29,9 @@ impl World {
         let installs = |device: &DeviceId| {
             self.select(|install| install.user == peer && install.address.device() == *device)
         };
-        let has_left = |device| installs(device).iter().any(|id| !self.installs[*id].is_current());
+        let was_gone =
+            |id: &Id| !self.installs[*id].is_current() || self.installs[*id].has_returned;
+        let has_left = |device| installs(device).iter().any(was_gone);
         let is_rolled_back = self.ledger.rolled_back.contains(peer);
 
         // Being offline excuses no warning. But a device with a wrong date must refuse the dated

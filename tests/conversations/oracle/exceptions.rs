@@ -110,7 +110,7 @@ impl World {
 
         if written.cancelled_for.contains(recipient.user) {
             Some(Exception::Cancelled)
-        } else if !recipient.is_current() {
+        } else if !recipient.is_current() || delivery.has_met_logout {
             Some(Exception::RecipientLeft)
         } else if (is_sender_erased && !knows_sender) || was_written_to_erased_user {
             Some(Exception::Erased)

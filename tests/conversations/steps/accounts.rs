@@ -1,12 +1,12 @@
 //! Contacts, devices and accounts come to their end, or lie idle.
 
-use oncekey_client::{Error, Reason};
+use oncekey_client::Reason;
 
 use super::users;
 use crate::{
     clock::{HOUR, MINUTE},
     ledger::{Cause, Id, User},
-    world::{Owner, USERS, World},
+    world::{Owner, World},
 };
 
 /// The oracle goes on demanding that a block holds, and that no replayed message is shown again.
@@ -19,8 +19,7 @@ pub(super) async fn forget(world: &mut World, id: Id, other: Id) {
     // A concurrent sync may have been looking the user up.
     world.messenger(id).forget(peer).await.unwrap();
     let contacts = world.messenger(id).contacts().await.unwrap();
-    if contacts.iter().any(|contact| contact.user.as_str() == peer) || has_on_disk(world, id, peer)
-    {
+    if contacts.iter().any(|contact| contact.user.as_str() == peer) || world.has_on_disk(id, peer) {
         world.violation(id, &format!("keeps a forgotten name: {peer}"));
     }
     note_forgetting(world, id, peer);
@@ -53,15 +52,6 @@ fn note_forgetting(world: &mut World, id: Id, peer: User) {
     }
 }
 
-/// Random bytes can spell a short name, so this looks only for the long ones.
-fn has_on_disk(world: &World, id: Id, name: User) -> bool {
-    let mut files = std::fs::read_dir(&world.installs[id].folder).unwrap().map(Result::unwrap);
-    name.len() >= 5
-        && files.any(|file| {
-            String::from_utf8_lossy(&std::fs::read(file.path()).unwrap()).contains(name)
-        })
-}
-
 pub(super) async fn log_out(world: &mut World, id: Id, other: Id) {
     let Some(device) = users::secondary_device(world, id, other).await else { return };
     // Its last message may still be in the mailbox when the device is gone.
@@ -69,24 +59,9 @@ pub(super) async fn log_out(world: &mut World, id: Id, other: Id) {
         world.talk(device, other).await;
         world.send(device, &[world.user(other)]).await;
     }
-    world.turn(device).await;
-    if world.insist(device, "logs out", async |messenger| messenger.log_out().await).await.is_none()
-    {
-        return world.violation(device, "cannot log out");
+    if world.log_out(device).await.is_none() {
+        return;
     }
-    let messenger = world.messenger(device);
-    for envelope in messenger.outbox().await.unwrap() {
-        let posted = world.check_envelope(device, &envelope);
-        // The application may stop first, and these envelopes are only in memory.
-        if !world.chance(world.faults.interruptions) {
-            world.carry(posted);
-        }
-    }
-    let is_ended = matches!(Box::pin(messenger.sync()).await, Err(Error::LoggedOut));
-    if !is_ended || USERS.into_iter().any(|user| has_on_disk(world, device, user)) {
-        world.violation(device, "keeps its key store after a logout");
-    }
-    world.installs[device].logged_out = Some(world.now());
 
     let primary = world.installs[device].primary;
     if world.chance(0.3) {

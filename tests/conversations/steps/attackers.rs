@@ -274,6 +274,6 @@ async fn forge(world: &mut World, from: Id, to: Id, forgery: Forgery) -> Option<
         access_key_version: 0,
     };
     let bytes = forger::seal(&world.installs[from].keys, &world.installs[to].keys, &packet);
-    world.carry(Posted { from, to, installs: world.installs.len(), message: None, packet, bytes });
+    world.carry(Posted { from, to, message: None, packet, bytes });
     Some(())
 }

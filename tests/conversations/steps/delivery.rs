@@ -1,4 +1,4 @@
-//! Messages that are withdrawn, and devices that are switched off.
+//! Messages that are withdrawn, and devices that are switched off or appear later.
 
 use oncekey_client::{Cancellation, Messenger};
 
@@ -137,4 +137,87 @@ pub(super) async fn add_device_after_delivery(world: &mut World, id: Id, other: 
     }
     super::users::pair(world, primary, id).await;
     world.turn(id).await;
+}
+
+/// A copy stays open for an own device that is off, and then the sender's account gains a device.
+pub(super) async fn add_own_device_after_delivery(world: &mut World, id: Id, other: Id) {
+    let Some([primary, second, _off]) = three_devices(world, id).await else { return };
+    let [sender, reader] = world.pick(&[[primary, second], [second, primary]]);
+    if world.quiet_user == Some(world.user(sender)) {
+        return;
+    }
+
+    world.write(sender, other).await;
+    if sender != primary || world.chance(0.5) {
+        world.turn(reader).await;
+    }
+    world.turn(sender).await;
+
+    let number = world.installs[primary].address.device().0 + world.pick(&[2, 3]);
+    let Some(new) = world.pair(primary, number).await else { return };
+    world.post(primary).await;
+    world.sync(new).await;
+    world.pass(11 * MINUTE).await;
+    world.come_online(sender).await;
+}
+
+/// A message stays open for a device that is off, and then a device that had logged out returns
+/// from its backup. The first device needs no new list for that.
+pub(super) async fn return_after_logout(world: &mut World, id: Id, other: Id) {
+    let Some([primary, second, _off]) = three_devices(world, other).await else { return };
+    let [leaver, reader] = world.pick(&[[primary, second], [primary, second], [second, primary]]);
+
+    // A sender who misses the logout still counts the device as listed, so it would not be new.
+    let faults = std::mem::take(&mut world.faults);
+    world.talk(id, leaver).await;
+    world.turn_all_of(world.user(leaver)).await;
+    world.save(leaver).await;
+    if world.log_out(leaver).await.is_some() {
+        for device in world.honest().repeat(2) {
+            world.turn(device).await;
+        }
+        world.write(id, reader).await;
+        world.turn(id).await;
+        Box::pin(log_in_from_backup(world, leaver)).await;
+        world.turn(id).await;
+        world.write(id, leaver).await;
+    }
+    world.faults = faults;
+}
+
+async fn log_in_from_backup(world: &mut World, id: Id) {
+    let saved = world.installs[id].saved.take().unwrap();
+    world.restore_backup(id, saved).await;
+    let primary = world.installs[id].primary;
+    if primary != id {
+        let code = world.pairing_code(id).await;
+        world.add_device(primary, &code).await;
+    }
+
+    let install = &mut world.installs[id];
+    install.logged_out = None;
+    install.has_returned = true;
+    install.appeared = world.ledger.envelopes.len();
+    world.post(primary).await;
+    world.come_online(id).await;
+}
+
+/// The first device of the user of `id`, and two others, which are paired now if they are missing.
+async fn three_devices(world: &mut World, id: Id) -> Option<[Id; 3]> {
+    let user = world.user(id);
+    let primary = world.installs[id].primary;
+    for offset in [1, 2] {
+        let number = world.installs[primary].address.device().0 + offset;
+        let has_number = |own: &Id| world.installs[*own].address.device().0 == number;
+        if !world.devices_of(user).iter().any(has_number) {
+            let new = world.pair(primary, number).await?;
+            world.post(primary).await;
+            world.sync(new).await;
+            world.pass(MINUTE).await;
+            world.turn_all_of(user).await;
+        }
+    }
+
+    let mut others = world.devices_of(user).into_iter().filter(|own| *own != primary);
+    Some([primary, others.next()?, others.next()?])
 }

@@ -65,6 +65,8 @@ const RARE: &[Kind] = kinds![
     delivery::let_expire: 2,
     delivery::leave_device_off: 1,
     delivery::add_device_after_delivery: 3,
+    delivery::add_own_device_after_delivery: 1,
+    delivery::return_after_logout: 1,
     accounts::forget: 3,
     accounts::erase: 1,
     accounts::idle: 1,
