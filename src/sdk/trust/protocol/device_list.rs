@@ -178,6 +178,11 @@ impl PinnedDeviceList {
         }
     }
 
+    /// Whether this list names `key` as one that a reset has replaced.
+    pub(crate) fn has_replaced(&self, key: &AccountPublic) -> bool {
+        self.list.list().former_accounts().contains(key.as_bytes())
+    }
+
     /// Whether this list can belong to the account that had this `key`, these `devices` and this
     /// `old` list. A reset names the old key, and the next owner of a name does not.
     pub(crate) fn may_continue(
@@ -186,8 +191,7 @@ impl PinnedDeviceList {
         devices: &[(DeviceId, IdentityPublic)],
         old: Option<&Self>,
     ) -> bool {
-        let former_accounts = self.list.list().former_accounts();
-        if key.is_some_and(|key| key == self.account || former_accounts.contains(key.as_bytes()))
+        if key.is_some_and(|key| key == self.account || self.has_replaced(&key))
             || devices.iter().any(|(id, key)| self.has(*id, key) || self.has_departed(*id, key))
         {
             return true;

@@ -99,6 +99,13 @@ impl Account {
         Self { list: phone.next_device_list(None, &first), phone }
     }
 
+    /// The account after a reinstall.
+    pub(super) fn reset(&self) -> Self {
+        let phone = device(self.phone.user.as_str(), 1);
+        let reset = ListChange::AccountKeyReset(Box::new(phone.listed(TimestampMs(0))));
+        Self { list: phone.next_device_list(Some(&self.list), &reset), phone }
+    }
+
     pub(super) fn key(&self) -> AccountPublic {
         *self.list.account()
     }

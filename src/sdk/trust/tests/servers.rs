@@ -128,6 +128,29 @@ fn other_account() {
 }
 
 #[test]
+fn replaced_account() {
+    let bob = Account::new("bob");
+    let stolen = bob.reset();
+    let newest = stolen.reset();
+    let [mut phone, mut laptop] = [&bob; 2].map(Scene::pinned);
+    laptop.answer(stolen.shown()).unwrap_err();
+    laptop.resolve(Accept);
+
+    phone.answer(newest.shown()).unwrap_err();
+    phone.answer(stolen.shown()).unwrap_err();
+    phone.hear(&laptop);
+    assert!(phone.answer(stolen.shown()).is_err());
+    assert_eq!(phone.check(&stolen.peer(1)), Err(Reason::Undecided));
+    assert_eq!(phone.record.offered_account(), Some(newest.key()));
+
+    let mut tablet = Scene::pinned(&bob);
+    tablet.answer(newest.shown()).unwrap_err();
+    tablet.resolve(Reject);
+    tablet.answer(stolen.shown()).unwrap_err();
+    assert_eq!(tablet.record.offered_account(), Some(stolen.key()));
+}
+
+#[test]
 fn stale_answer() {
     let [mut bob, mut other] = ["bob"; 2].map(Account::new);
     let older = bob.shown();

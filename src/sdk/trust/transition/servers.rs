@@ -236,7 +236,16 @@ impl Transition<'_> {
     /// contain a device that was removed since.
     fn offer(&mut self, shown: &ShownUser, claim: &ServersClaim) {
         let Some(list) = shown.list.clone() else { return };
-        let earlier = self.record.offered_list().filter(|other| other.account() == list.account());
+
+        // A replaced key may be on a stolen phone, so it must not hide its successor. But a false
+        // list can name any key as replaced, so a rejection clears the way.
+        let offered = self.record.offered_list();
+        let successor = offered.filter(|offered| offered.has_replaced(list.account()));
+        if successor.is_some_and(|successor| self.record.rejected() != Some(*successor.account())) {
+            return;
+        }
+
+        let earlier = offered.filter(|other| other.account() == list.account());
         if earlier.is_none_or(|earlier| earlier.seq() <= list.seq()) {
             let position = ListPosition { account: *list.account(), seq: list.seq() };
             let epoch = claim.epoch.unwrap_or_default();
