@@ -33,6 +33,8 @@ struct Content {
     /// Batches since the last checkpoint, in order.
     batches: Vec<Vec<Change>>,
     visible: Arc<Records>,
+    /// The size of the visible values. A node asks for it too often to add them up each time.
+    bytes: u64,
 }
 
 impl MemoryState {
@@ -55,6 +57,7 @@ impl MemoryState {
             content.batches.truncate(kept);
             content.make_durable();
             content.visible = Arc::new(content.durable.clone());
+            content.count_bytes();
         }
     }
 
@@ -78,6 +81,7 @@ impl MemoryState {
                 *value = None;
                 content.durable.entry(key.clone()).and_modify(|value| *value = None);
             }
+            content.count_bytes();
         }
     }
 
@@ -87,8 +91,8 @@ impl MemoryState {
 }
 
 impl Content {
-    fn bytes(&self) -> u64 {
-        self.visible.values().flatten().map(|value| value.len() as u64).sum()
+    fn count_bytes(&mut self) {
+        self.bytes = self.visible.values().map(|value| size(value.as_ref())).sum();
     }
 
     fn make_durable(&mut self) {
@@ -131,11 +135,11 @@ impl Engine for Memory {
     }
 
     fn keyspace_bytes(&self, id: KeyspaceId) -> u64 {
-        self.state.device.lock().keyspaces.get(&id).map_or(0, Content::bytes)
+        self.state.device.lock().keyspaces.get(&id).map_or(0, |content| content.bytes)
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.state.device.lock().keyspaces.values().map(Content::bytes).sum()
+        self.state.device.lock().keyspaces.values().map(|content| content.bytes).sum()
     }
 }
 
@@ -172,8 +176,11 @@ impl Keyspace for MemoryKeyspace {
             changes.map(|(key, value)| (key, value.map(<[u8]>::to_vec))).collect();
 
         // Copies the records if a snapshot uses them.
-        let visible = Arc::make_mut(&mut content.visible);
+        let Content { visible, bytes, .. } = &mut *content;
+        let visible = Arc::make_mut(visible);
         for (key, value) in batch.iter().cloned() {
+            *bytes += size(value.as_ref());
+            *bytes -= size(visible.get(&key).and_then(Option::as_ref));
             put(visible, key, value);
         }
         content.batches.push(batch);
@@ -181,7 +188,7 @@ impl Keyspace for MemoryKeyspace {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.content().map_or(0, |content| content.bytes())
+        self.content().map_or(0, |content| content.bytes)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
@@ -221,6 +228,10 @@ impl Reader for Snapshot {
 
 fn intact<T>(value: Option<T>) -> Result<T, EngineError> {
     value.ok_or_else(|| EngineError::Damaged("a simulated record is unreadable".to_owned()))
+}
+
+fn size(value: Option<&Vec<u8>>) -> u64 {
+    value.map_or(0, |value| value.len() as u64)
 }
 
 fn put(records: &mut Records, key: Vec<u8>, value: Option<Vec<u8>>) {
