@@ -17,7 +17,7 @@ use crate::exit;
 
 /// Reserved file descriptors: 128 for the log and for operators, six for each other node, and two
 /// for each shard (the value file that it appends to, and the one that it rewrites). In addition,
-/// the state engine keeps an eighth of the limit open for reading.
+/// the state engine keeps an eighth of the limit open for reading, and a long log a sixteenth.
 const RESERVED_DESCRIPTORS: u64 = 128 + 6 * NODES_MAX as u64 + 2 * SHARDS_MAX as u64;
 const DESCRIPTORS_MIN: u64 = 256;
 /// How long to wait for threads to end after the node has stopped.
@@ -115,7 +115,7 @@ pub(crate) fn possible_connections() -> Result<usize> {
         return Err(exit::Usage(detail).into());
     }
 
-    let reserved = files / 8 + RESERVED_DESCRIPTORS.min(files / 2);
+    let reserved = files / 8 + files / 16 + RESERVED_DESCRIPTORS.min(files / 2);
     Ok(usize::try_from(files - reserved).unwrap_or(usize::MAX))
 }
 

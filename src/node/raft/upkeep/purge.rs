@@ -34,7 +34,7 @@ use crate::{
 
 /// The number of segments in the log while no entries are kept for other members.
 const SEGMENTS: u64 = RECENT_SEGMENTS as u64;
-/// The most segments that the log may have: 8 GiB at the default segment size.
+/// The most segments that the log of a small state may have: 8 GiB at the default segment size.
 const KEPT_SEGMENTS_MAX: u64 = 128;
 /// Even on a full disk, the log may keep one segment for this many bytes of state. At the default
 /// segment size, that is a 64th of the state.
@@ -162,14 +162,18 @@ impl Purger {
 
 /// How many segments the `log` may have now.
 ///
+/// The log may grow as large as the state. A new replica then catches up whenever it copies faster
+/// than clients write, however long the copy takes.
+///
 /// The limit shrinks when the disk needs space, but not to nothing. The way out of a full disk is
 /// to copy the replicas to a larger node, which takes hours for a large state. If the log did not
 /// have the entries of those hours, the new replica could not catch up, and the copy would restart
 /// forever.
 fn segments_max(log: &WalStats, disk: DiskSpace) -> u64 {
-    let mut limit = KEPT_SEGMENTS_MAX;
+    let segments_in = |bytes: u64| log.segments.saturating_mul(bytes) / log.bytes.max(1);
+    let mut limit = segments_in(disk.state).min(log.open_segments_max).max(KEPT_SEGMENTS_MAX);
+
     if disk.log_excess() > 0 {
-        let segments_in = |bytes: u64| log.segments * bytes / log.bytes.max(1);
         let fitting = segments_in(log.bytes.saturating_sub(disk.log_excess()));
         let for_a_copy = (disk.state / STATE_BYTES_PER_SEGMENT).min(segments_in(disk.free / 2));
         limit = limit.min(fitting.max(for_a_copy));
@@ -220,6 +224,17 @@ mod tests {
             segments_max(&WalStats { entries: KEPT_ENTRIES_MAX.get() as u64 + 1, ..log }, disk(0)),
             99
         );
+    }
+
+    #[test]
+    fn the_log_may_grow_as_large_as_the_state_if_its_files_can_be_open() {
+        let limit = |state_gib: u64, open_segments_max| {
+            let log =
+                WalStats { segments: 16, bytes: 1 << 30, open_segments_max, ..WalStats::default() };
+            segments_max(&log, DiskSpace::new(2 << 40, state_gib << 30))
+        };
+        assert_eq!([1, 100, 1000].map(|state_gib| limit(state_gib, 4096)), [128, 1600, 4096]);
+        assert_eq!(limit(100, 64), KEPT_SEGMENTS_MAX);
     }
 
     #[test]

@@ -122,7 +122,8 @@ settings! {
         /// that are being fetched, at about 2 kB per device.
         cache_bytes: u64 = 268_435_456,
         /// Size of one segment file of the write-ahead log, capped at 1/256 of the disk. A node
-        /// keeps up to 128 segments for replicas that are down or catching up.
+        /// keeps up to 128 segments for replicas that are down or catching up, or as many bytes as
+        /// its state has if that is more.
         wal_segment_bytes: u64 = 67_108_864,
     }
 

@@ -35,6 +35,9 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Makes every creation, renaming and removal so far durable.
     fn sync_dir(&self) -> io::Result<()>;
+
+    /// How many of its files may be open at once.
+    fn open_files_max(&self) -> u64;
 }
 
 /// An open file, read and written by position. Any function can fail with an error of the file

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 use super::{Disk, DiskFile};
 
@@ -67,6 +68,11 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
+    /// A sixteenth of the process's limit. The rest is for the state engine and for connections.
+    fn open_files_max(&self) -> u64 {
+        getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {

@@ -341,6 +341,7 @@ fn recover(
     };
 
     let shared = Arc::new(Shared::new(index, segments, options.queue_bytes, on_fault, wake));
+    shared.state.lock().stats.open_segments_max = disk.open_files_max();
     let mut committer = Committer {
         disk,
         options,

@@ -1,6 +1,7 @@
 //! The segment files in use, and the location of every entry in them. Only durable records are
 //! tracked, so a segment that has no entries here is not needed after a crash either.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ pub(super) struct Segments {
 
 struct Segment {
     file: Arc<dyn DiskFile>,
+    /// The length of the file, once a later segment has begun.
+    final_length: OnceCell<u64>,
     /// The size of all its records.
     written_bytes: u64,
     /// The size of its entries that are not purged, truncated or rewritten.
@@ -63,7 +66,12 @@ impl Extent {
 impl Segments {
     /// Adds a segment if it is new.
     pub(super) fn add(&mut self, id: u64, file: &Arc<dyn DiskFile>) {
-        let segment = || Segment { file: file.clone(), written_bytes: 0, live_bytes: 0 };
+        let segment = || Segment {
+            file: file.clone(),
+            final_length: OnceCell::new(),
+            written_bytes: 0,
+            live_bytes: 0,
+        };
         self.by_id.entry(id).or_insert_with(segment);
     }
 
@@ -71,9 +79,14 @@ impl Segments {
         self.by_id.get(&id).map(|segment| segment.file.clone())
     }
 
-    /// The lengths of the files, newest first.
+    /// The lengths of the files, newest first. Only the newest one grows, so a long log takes no
+    /// more system calls than a short one.
     pub(super) fn sizes(&self) -> Vec<u64> {
-        self.by_id.values().rev().map(|segment| segment.file.size().unwrap_or(0)).collect()
+        let length = |segment: &Segment| segment.file.size().unwrap_or(0);
+        let mut segments = self.by_id.values().rev();
+        let newest = segments.next().map(length);
+        let older = segments.map(|segment| *segment.final_length.get_or_init(|| length(segment)));
+        newest.into_iter().chain(older).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {

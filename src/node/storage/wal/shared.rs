@@ -377,6 +377,8 @@ impl Request {
 pub struct WalStats {
     /// Segment files in use.
     pub segments: u64,
+    /// How many segments the disk lets the log keep open. Each one in use is open.
+    pub open_segments_max: u64,
     /// Size of these files; does not include spare files.
     pub bytes: u64,
     /// The part of `bytes` that is older than the [recent segments](super::RECENT_SEGMENTS).

@@ -1,6 +1,7 @@
 //! Replicas that catch up over a slow link, move away, and come back.
 
 use oncekey_types::{LogIndex, limits};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 
 use super::*;
@@ -160,13 +161,22 @@ async fn one_snapshot_is_enough_although_the_log_moves_on_and_the_connection_bre
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_kept_for_a_snapshot_only_up_to_its_limit() {
+async fn the_log_is_kept_for_a_snapshot_until_it_is_larger_than_the_state() {
+    // The log keeps each segment open, and the program raises this limit too.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let joining = Joining::start(4096).await;
-    let fill = async {
+    let write_segments = async |segments: usize| {
         // Each of these entries fills a segment.
-        for _ in 0..140 {
+        for _ in 0..segments {
             submit(joining.leader(), register_large(DEVICES + 1, 0).into()).await;
         }
+    };
+    let fill = async {
+        write_segments(140).await;
+        catch_up::expect_kept(&joining.cluster, LEADER, LogIndex(joining.before.0 + 5)).await;
+
+        write_segments(2 * STATE_BYTES / 4096).await;
         let is_given_up = |_: &Node| joining.purged().0 > joining.before.0 + 5;
         joining.cluster.wait("entries after the snapshot are purged", is_given_up).await;
     };

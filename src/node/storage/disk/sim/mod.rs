@@ -131,6 +131,10 @@ impl SimMount {
 }
 
 impl Disk for SimMount {
+    fn open_files_max(&self) -> u64 {
+        u64::MAX
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         let device = self.device()?;
         device.check_alive()?;
