@@ -26,7 +26,7 @@ const NODE: NodeId = NodeId(1);
 /// File descriptors of the node.
 const FILES: usize = 512;
 /// Connections that it takes with so many, at all its ports.
-const CONNECTIONS: usize = FILES - FILES / 8 - 256 + 32 + 32;
+const CONNECTIONS: usize = FILES - FILES / 8 - FILES / 16 - 256 + 32 + 32;
 /// What a connection costs the process, as the document says.
 const CONNECTION_KIB: usize = 128;
 /// Connections of the attackers, to each port.

@@ -162,8 +162,8 @@ impl Purger {
 
 /// How many segments the `log` may have now.
 ///
-/// The log may grow as large as the state. A new replica then catches up whenever it copies faster
-/// than clients write, however long the copy takes.
+/// The log may grow as large as the state. A new replica then catches up if it copies faster than
+/// clients write, within [`KEPT_FOR`] and [`KEPT_ENTRIES_MAX`].
 ///
 /// The limit shrinks when the disk needs space, but not to nothing. The way out of a full disk is
 /// to copy the replicas to a larger node, which takes hours for a large state. If the log did not

@@ -35,6 +35,8 @@ const SEAL_BYTES: u64 = BATCH_HEADER_BYTES as u64;
 const PAGE_BYTES: u64 = 4096;
 /// Size of a batch of rewritten entries. A request waits for at most one such batch.
 const REWRITE_BYTES: u64 = 1 << 20;
+/// How many segments are freed while requests wait.
+const FREED_AT_ONCE: usize = 16;
 
 pub(super) struct Committer {
     pub(super) disk: Arc<dyn Disk>,
@@ -345,11 +347,17 @@ impl Committer {
 
     /// Frees the oldest segments that no group needs. A file is renamed durably before it is
     /// reused, because otherwise a crash could leave new content under an old name.
+    ///
+    /// Each takes a sync, and a long log can end at once. So waiting requests interrupt this, and
+    /// it goes on after their batch.
     pub(super) fn recycle(&mut self) -> Result<(), WalFault> {
-        loop {
-            let Some((id, file)) = self.shared.state.lock().segments.pop_unneeded() else {
-                return Ok(());
-            };
+        for freed in 0.. {
+            let mut state = self.shared.state.lock();
+            if freed >= FREED_AT_ONCE && !state.is_idle() {
+                break;
+            }
+            let Some((id, file)) = state.segments.pop_unneeded() else { break };
+            drop(state);
 
             let name = FileName::Segment(id);
             let size = file.size().map_err(|error| WalFault::of("reading", &name, error))?;
@@ -366,6 +374,7 @@ impl Committer {
             self.disk.sync_dir().map_err(|error| WalFault::of("freeing", &name, error))?;
             self.shared.state.lock().stats.syncs += 1;
         }
+        Ok(())
     }
 
     /// See [`Wal::erase_purged`](super::Wal::erase_purged).

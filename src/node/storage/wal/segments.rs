@@ -40,6 +40,16 @@ struct Segment {
     live_bytes: u64,
 }
 
+impl Segment {
+    /// Zero while the disk does not answer.
+    fn final_length(&self) -> u64 {
+        if let Some(length) = self.final_length.get() {
+            return *length;
+        }
+        self.file.size().map_or(0, |length| *self.final_length.get_or_init(|| length))
+    }
+}
+
 /// Consecutive entries of one group in one segment. Each entry takes eight bytes of memory.
 struct Extent {
     segment: u64,
@@ -82,11 +92,9 @@ impl Segments {
     /// The lengths of the files, newest first. Only the newest one grows, so a long log takes no
     /// more system calls than a short one.
     pub(super) fn sizes(&self) -> Vec<u64> {
-        let length = |segment: &Segment| segment.file.size().unwrap_or(0);
         let mut segments = self.by_id.values().rev();
-        let newest = segments.next().map(length);
-        let older = segments.map(|segment| *segment.final_length.get_or_init(|| length(segment)));
-        newest.into_iter().chain(older).collect()
+        let newest = segments.next().map(|segment| segment.file.size().unwrap_or(0));
+        newest.into_iter().chain(segments.map(Segment::final_length)).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
