@@ -33,7 +33,7 @@ use crate::credentials::{Nodes, OperatorKeyFile};
 ///
 /// The backup must be signed with the operator key. A valid signature does not prove that the
 /// backup is the newest one, so check its cluster name and date before you confirm. See
-/// docs/operate/backup.md.
+/// docs/operate/recovery.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

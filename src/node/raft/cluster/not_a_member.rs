@@ -28,7 +28,7 @@ pub enum NotAMember {
     Joining(NodeId),
     #[error(
         "node {0} cannot join, because the membership has no leader. If most of its voters are \
-         down, start them with their disks. If these are lost, make a new cluster (docs/operate/backup.md)"
+         down, start them with their disks. If these are lost, make a new cluster (docs/operate/recovery.md)"
     )]
     NoLeader(NodeId),
     #[error(

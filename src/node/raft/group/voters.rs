@@ -104,7 +104,7 @@ pub enum ChangeError {
     /// The membership group has no leader with a quorum. The change may still be committed.
     #[error(
         "the membership group has no leader with a quorum: start most of the nodes. If their disks are lost, make \
-         a new cluster (docs/operate/backup.md)"
+         a new cluster (docs/operate/recovery.md)"
     )]
     NoQuorum,
     /// The change is committed, but was not finished in time. It continues.

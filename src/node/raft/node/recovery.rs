@@ -57,7 +57,7 @@ pub(crate) async fn open_state(
         }
 
         if disk.identity.known_peers().is_empty() {
-            let advice = "no other node has a copy, so restore a backup (docs/operate/backup.md)";
+            let advice = "no other node has a copy, so restore a backup (docs/operate/recovery.md)";
             return Err(format!("{reason}; {advice}").into());
         }
 
