@@ -123,3 +123,21 @@ fn an_entry_can_be_read_while_it_is_rewritten() {
     }
     reading.join().unwrap();
 }
+
+#[test]
+fn a_request_does_not_wait_until_a_long_log_is_freed() {
+    let wal = open(&SimDisk::new());
+    for index in 0..100 {
+        wal.append(BUSY, index, vec![payload(index, 500)], Box::new(drop));
+        assert!(wal.work());
+    }
+
+    // This request arrives when the purge is durable, and before any segment is freed.
+    let writer = wal.clone();
+    wal.purge(BUSY, 99, Bytes::new(), Some(Box::new(move |_| append_quiet(&writer, 0))));
+    assert!(wal.work());
+    assert!(wal.stats().segments > 50, "{:?}", wal.stats());
+
+    assert!(wal.work());
+    assert!(wal.stats().segments <= 3, "{:?}", wal.stats());
+}
