@@ -152,6 +152,9 @@ pub(crate) struct Offer {
     #[serde(with = "encoding")]
     pub(crate) list: Option<PinnedDeviceList>,
     pub(crate) epoch: Epoch,
+    /// The keys that this list, or one that was on offer before it, names as replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replaced: Vec<[u8; 32]>,
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -178,9 +178,9 @@ impl PinnedDeviceList {
         }
     }
 
-    /// Whether this list names `key` as one that a reset has replaced.
-    pub(crate) fn has_replaced(&self, key: &AccountPublic) -> bool {
-        self.list.list().former_accounts().contains(key.as_bytes())
+    /// The account keys that resets have replaced.
+    pub(crate) fn former_accounts(&self) -> &[[u8; 32]] {
+        self.list.list().former_accounts()
     }
 
     /// Whether this list can belong to the account that had this `key`, these `devices` and this
@@ -191,8 +191,9 @@ impl PinnedDeviceList {
         devices: &[(DeviceId, IdentityPublic)],
         old: Option<&Self>,
     ) -> bool {
-        if key.is_some_and(|key| key == self.account || self.has_replaced(&key))
-            || devices.iter().any(|(id, key)| self.has(*id, key) || self.has_departed(*id, key))
+        if key.is_some_and(|key| {
+            key == self.account || self.former_accounts().contains(key.as_bytes())
+        }) || devices.iter().any(|(id, key)| self.has(*id, key) || self.has_departed(*id, key))
         {
             return true;
         }

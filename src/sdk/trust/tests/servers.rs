@@ -129,7 +129,7 @@ fn other_account() {
 
 #[test]
 fn replaced_account() {
-    let bob = Account::new("bob");
+    let [bob, false_keys] = ["bob"; 2].map(Account::new);
     let stolen = bob.reset();
     let newest = stolen.reset();
     let [mut phone, mut laptop] = [&bob; 2].map(Scene::pinned);
@@ -138,10 +138,13 @@ fn replaced_account() {
 
     phone.answer(newest.shown()).unwrap_err();
     phone.answer(stolen.shown()).unwrap_err();
+    assert_eq!(phone.record.offered_account(), Some(newest.key()));
+
+    phone.answer(false_keys.shown()).unwrap_err();
+    phone.answer(stolen.shown()).unwrap_err();
     phone.hear(&laptop);
     assert!(phone.answer(stolen.shown()).is_err());
     assert_eq!(phone.check(&stolen.peer(1)), Err(Reason::Undecided));
-    assert_eq!(phone.record.offered_account(), Some(newest.key()));
 
     let mut tablet = Scene::pinned(&bob);
     tablet.answer(newest.shown()).unwrap_err();

@@ -115,7 +115,8 @@ impl Transition<'_> {
         };
 
         if is_other_key && is_new && clock == record.account_clock() {
-            record.offer = Some(Offer { position, list: None, epoch: Epoch::default() });
+            let epoch = Epoch::default();
+            record.offer = Some(Offer { position, list: None, epoch, replaced: Vec::new() });
         }
     }
 
@@ -163,8 +164,12 @@ impl Transition<'_> {
         let is_chosen = choice.key == offered.account && record.withdrawn.is_none();
         let is_answered = settles(offered.account) || is_chosen;
         // The sequence numbers of lists continue across a reset of the account key, so the key with
-        // the newer list is the later key.
-        let is_obsolete = key_changed && record.newest_list() > Some(offered.seq);
+        // the newer list is the later key, unless a reset is known to have replaced it.
+        let is_replaced = record
+            .offer
+            .as_ref()
+            .is_some_and(|offer| offer.replaced.contains(choice.key.as_bytes()));
+        let is_obsolete = key_changed && !is_replaced && record.newest_list() > Some(offered.seq);
 
         if is_answered || is_obsolete {
             self.end_question();

@@ -34,6 +34,9 @@ use crate::{
     statements::{Basis, Choice, HybridClock, ListPosition},
 };
 
+/// How many replaced keys an offer remembers. It keeps the first, so false lists push none out.
+const REPLACED_KEYS_MAX: usize = 64;
+
 impl Transition<'_> {
     /// Applies the response to a lookup: pins its device list if it passes all checks, and records
     /// whether the pinned list now counts as fresh.
@@ -237,19 +240,27 @@ impl Transition<'_> {
     fn offer(&mut self, shown: &ShownUser, claim: &ServersClaim) {
         let Some(list) = shown.list.clone() else { return };
 
-        // A replaced key may be on a stolen phone, so it must not hide its successor. But a false
-        // list can name any key as replaced, so a rejection clears the way.
-        let offered = self.record.offered_list();
-        let successor = offered.filter(|offered| offered.has_replaced(list.account()));
-        if successor.is_some_and(|successor| self.record.rejected() != Some(*successor.account())) {
+        // A replaced key may be on a stolen phone, so it must not hide its successor, even after a
+        // false key in between. But a false list can name any key, so a rejection clears the way.
+        let is_open = |offer: &&Offer| self.record.rejected() != Some(offer.position.account);
+        let open = self.record.offer.as_ref().filter(is_open);
+        let mut replaced = open.map_or(Vec::new(), |offer| offer.replaced.clone());
+        let is_offered = open.is_some_and(|offer| offer.position.account == *list.account());
+        if replaced.contains(list.account().as_bytes()) && !is_offered {
             return;
         }
 
-        let earlier = offered.filter(|other| other.account() == list.account());
+        for key in list.former_accounts() {
+            if replaced.len() < REPLACED_KEYS_MAX && !replaced.contains(key) {
+                replaced.push(*key);
+            }
+        }
+
+        let earlier = self.record.offered_list().filter(|other| other.account() == list.account());
         if earlier.is_none_or(|earlier| earlier.seq() <= list.seq()) {
             let position = ListPosition { account: *list.account(), seq: list.seq() };
             let epoch = claim.epoch.unwrap_or_default();
-            self.record.offer = Some(Offer { position, list: Some(list), epoch });
+            self.record.offer = Some(Offer { position, list: Some(list), epoch, replaced });
         }
     }
 
