@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result};
 
 use super::{network::HostId, tools};
 
-/// The setting of a clock that is right.
-pub(super) const RIGHT: &str = "+0";
+/// The setting of a clock that is right. Without a speed, libfaketime would keep the last one.
+pub(super) const RIGHT: &str = "+0 x1";
 
 #[derive(Debug)]
 pub(super) struct Clocks {
