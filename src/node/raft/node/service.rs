@@ -43,6 +43,7 @@ use crate::{
         commands::ForwardWrite,
         follower_read::{FollowerRead, GetReadIndex, ReadLeader, ReadVoter},
         local_read::{self, ReadReplica},
+        quota,
         remote_watch::{self, AwaitChange},
         replica_backup::{BackupTransfers, OpenBackup, OpenedBackup, PullBackup, ReplicaBackup},
     },
@@ -235,6 +236,10 @@ impl Started {
             ForwardWrite::KIND => request.answer(|request: ForwardWrite| async move {
                 let ForwardWrite { shard, command, version, trace, timeout, ticket } = request;
                 let batcher = &self.shard(shard)?.batcher;
+                if quota::check(&self.groups, shard, &command).is_err() {
+                    return Ok(Err(LeaderError::Overloaded));
+                }
+
                 // The command may need a cluster version that this node has not seen yet.
                 batcher.raise_version(version);
                 let origin = Origin { ticket, ..Origin::traced(trace) };

@@ -128,12 +128,20 @@ pub(crate) async fn submit(
     command: &Command,
     deadline: Instant,
 ) -> Result<LeaderReply<(Outcome, LogIndex)>, SubmitError> {
-    quota::check(groups, shard.id(), command)?;
+    // A node that is not healthy may have missed a change of the voters, so the leader decides.
+    let quota = quota::check(groups, shard.id(), command);
+    if groups.fitness().is_healthy() {
+        quota.clone()?;
+    }
 
+    let has_room = quota.is_ok();
     let attempt = move |leader: NodeId, timeout: Duration| async move {
         // Nobody would wait for the outcome.
         if timeout.is_zero() {
             return Err(LeaderError::Unknown);
+        }
+        if leader == groups.me && !has_room {
+            return Err(LeaderError::Overloaded);
         }
         if leader == groups.me {
             shard.batcher.raise_version(groups.active_version());
@@ -141,7 +149,11 @@ pub(crate) async fn submit(
         }
         forward(groups, shard, leader, Box::new(command.clone()), timeout).await
     };
-    let reply = ask_leader(shard, deadline, attempt).await?;
+    let reply = ask_leader(shard, deadline, attempt).await;
+    if matches!(reply, Err(SubmitError::Overloaded(_))) {
+        quota?;
+    }
+    let reply = reply?;
 
     failpoint::BEFORE_REPLY.reach();
     Ok(reply)

@@ -2,8 +2,9 @@
 //!
 //! Each disk has a reserve of free space that uploads must not use up, and each reply to a ping
 //! says whether the sender is down to that reserve. So the node that receives an upload can refuse
-//! it before it is forwarded or proposed. Unlike etcd's alarm, this condition is neither stored nor
-//! replicated, and the refusals end as soon as there is space again.
+//! it before it is forwarded or proposed. A node that is not healthy leaves that to the leader,
+//! which refuses the upload as it does under overload. Unlike etcd's alarm, this condition is
+//! neither stored nor replicated, and the refusals end as soon as there is space again.
 //!
 //! One full disk must be no worse than a dead node. So an upload is refused only if the shard's
 //! quorum depends on a full voter. Otherwise that voter goes on using its reserve. When half of the

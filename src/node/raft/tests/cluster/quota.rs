@@ -4,7 +4,7 @@ use oncekey_raft::environment::Disks;
 use oncekey_state_machine::command::{Erase, Token};
 use oncekey_storage::SimDisks;
 
-use super::*;
+use super::{links::Links, *};
 
 const FULL: NodeId = NodeId(3);
 /// More than a follower lags that takes all entries.
@@ -85,4 +85,42 @@ async fn only_new_keys_are_refused_and_only_while_the_quorum_needs_a_full_disk()
     wait_for_refusal(&cluster, Some(FULL)).await;
     cluster.start_node(NodeId(2)).await;
     wait_for_refusal(&cluster, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_missed_its_replacement_refuses_no_upload_that_the_shard_can_store() {
+    let mut cluster = Cluster::planned(4, 1000);
+    let mut machines = BTreeMap::new();
+    for node in (1..=4).map(NodeId) {
+        let (links, disks) = (Arc::new(Links::of(&cluster, node)), SimDisks::new());
+        let mut config = cluster.config(node);
+        config.timing.repair_after_ms = 1000;
+        config.environment.network = Arc::clone(&links).network();
+        config.environment.disks = Disks::Simulated(disks.clone());
+        cluster.start_with(config).await;
+        machines.insert(node, (links, disks));
+    }
+    cluster.form(Some(3)).await;
+    let voters = |node: &Node| Vec::from_iter(node.status().placement[0].replicas.clone());
+    cluster.wait("there are three voters", |node| voters(node).len() == 3).await;
+    let [healthy, full, sick] = voters(&cluster.nodes[&NodeId(1)])[..] else { panic!("no voters") };
+
+    // Nobody can dial it, so it gets no entries of the membership.
+    for (_, (links, _)) in machines.iter().filter(|(node, _)| **node != sick) {
+        let link = links.to(&cluster.members[&sick]);
+        link.outbound.send_replace(false);
+        link.inbound.send_replace(false);
+    }
+    let healthy = &cluster.nodes[&healthy];
+    cluster.wait("it is replaced", |_| !voters(healthy).contains(&sick)).await;
+    assert!(voters(&cluster.nodes[&sick]).contains(&sick));
+
+    machines[&full].1.set_size(0);
+    let applied = |node: &Node| shard(node, ShardId::FIRST).applied.0;
+    let deadline = Instant::now() + DEADLINE;
+    while applied(healthy) < applied(&cluster.nodes[&full]) + ENTRIES_BEHIND {
+        assert!(Instant::now() < deadline, "the full disk still takes entries");
+        let result = try_submit(&cluster.nodes[&sick], register()).await;
+        assert!(!matches!(result, Err(SubmitError::DiskFull(_))), "{result:?}");
+    }
 }
