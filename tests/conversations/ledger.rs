@@ -35,6 +35,8 @@ pub(crate) struct Ledger {
     pub(crate) prekey_sessions: BTreeMap<(Id, u32), SessionId>,
     /// The restored devices whose discarded prekeys the servers may still hand out.
     pub(crate) stale_prekeys: BTreeSet<Id>,
+    /// The ids of the signed prekeys that a device had published when it was restored from a backup.
+    pub(crate) discarded_prekeys: BTreeSet<(Id, u32)>,
     /// The sessions that one of their devices has ended, or had when it was restored, and those
     /// whose prekey is discarded or has begun another.
     pub(crate) lost_sessions: BTreeSet<SessionId>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use oncekey_client::{Error, Messenger, PairingCode, TrustEventKind};
+use oncekey_types::PreKeyKind;
 use rand::RngExt as _;
 
 use crate::{
@@ -207,6 +208,12 @@ impl World {
 
     pub(crate) async fn restore_backup(&mut self, id: Id, saved: Saved) {
         println!("  #{id} is restored from its backup");
+        // A sender may have begun a session with this prekey, and not have posted anything yet.
+        let bundle =
+            self.servers.bundle(&self.installs[id].address, &[PreKeyKind::MlKem1024]).await;
+        let signed_prekey = bundle.and_then(|bundle| bundle.signed_prekey);
+        self.ledger.discarded_prekeys.extend(signed_prekey.map(|prekey| (id, prekey.id.0)));
+
         self.note_restore(id, saved.memory);
         let config = self.config(self.installs[id].preset, &self.installs[id].skew);
         let install = &mut self.installs[id];

@@ -336,7 +336,12 @@ impl World {
     }
 
     fn note_prekeys(&mut self, to: Id, ciphertext: &Ciphertext) {
-        if ciphertext.handshake.is_some() && self.ledger.stale_prekeys.contains(&to) {
+        let Some(handshake) = &ciphertext.handshake else { return };
+        let parsed = ReceivedMessage::parse(handshake, &self.installs[to].address).unwrap();
+        let signed_prekey = (to, parsed.message().signed_prekey_id().0);
+        if self.ledger.stale_prekeys.contains(&to)
+            || self.ledger.discarded_prekeys.contains(&signed_prekey)
+        {
             self.ledger.lost_sessions.insert(ciphertext.session);
         }
 
