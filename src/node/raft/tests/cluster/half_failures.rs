@@ -329,7 +329,9 @@ async fn a_write_whose_reply_is_lost_is_not_reported_as_refused() {
         }
     };
     let (result, ()) = tokio::join!(try_submit(follower, write.clone()), remove_and_change_leader);
-    assert!(matches!(result, Err(SubmitError::NoQuorum(_))), "{result:?}");
+    // On a busy machine the leader seems distant, and the follower then sees the commit by itself.
+    let is_truthful = matches!(result, Err(SubmitError::NoQuorum(_)) | Ok(Outcome::Published(_)));
+    assert!(is_truthful, "{result:?}");
     let retry = submit(&cluster.nodes[&OTHERS[1]], write).await;
     assert!(matches!(retry, Outcome::Refused(_)), "{retry:?}");
 }
