@@ -1,6 +1,6 @@
 //! Disks that fill up.
 
-use oncekey_raft::environment::Disks;
+use oncekey_raft::{GroupAlarm, environment::Disks};
 use oncekey_state_machine::command::{Erase, Token};
 use oncekey_storage::SimDisks;
 
@@ -113,6 +113,11 @@ async fn a_node_that_has_missed_its_replacement_refuses_no_upload_that_the_shard
     }
     let healthy = &cluster.nodes[&healthy];
     cluster.wait("it is replaced", |_| !voters(healthy).contains(&sick)).await;
+    let knows_its_fault = |_: &Node| {
+        let alarms = cluster.nodes[&sick].status().group_alarms;
+        alarms.iter().any(|report| report.alarm == GroupAlarm::Unreachable)
+    };
+    cluster.wait("it knows that it cannot be reached", knows_its_fault).await;
     assert!(voters(&cluster.nodes[&sick]).contains(&sick));
 
     machines[&full].1.set_size(0);
