@@ -139,7 +139,7 @@ pub(super) async fn add_device_after_delivery(world: &mut World, id: Id, other: 
     world.turn(id).await;
 }
 
-/// A copy stays open for an own device that is off, and then the sender's account gains a device.
+/// One of the sender's devices is off and lacks a message, and then the account gains another.
 pub(super) async fn add_own_device_after_delivery(world: &mut World, id: Id, other: Id) {
     let Some([primary, second, _off]) = three_devices(world, id).await else { return };
     let [sender, reader] = world.pick(&[[primary, second], [second, primary]]);
