@@ -124,6 +124,12 @@ impl Gate {
     /// Those of [`check_account`](Self::check_account), and the [`Reason`] why there is no current
     /// device list, no usable credential, or no registered device.
     pub fn check_user(&self, traffic: Traffic) -> Result<(), Reason> {
+        // After a rejection, only a lookup can show the user's true key. Without a credential there
+        // is none, and the application would wait for a question that never comes.
+        if self.is_question_rejected() && self.lacks_credential() && !self.is_blocked() {
+            return Err(Reason::AccessKeyRefused);
+        }
+
         self.check_list(traffic)?;
         if self.has_no_devices() && !self.is_own {
             return Err(self.why_no_devices());

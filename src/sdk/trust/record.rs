@@ -319,6 +319,11 @@ impl TrustRecord {
         self.rejected().is_some()
     }
 
+    /// Whether the local user has rejected a key, and no other is on offer.
+    pub(crate) fn is_question_rejected(&self) -> bool {
+        self.rejected().is_some_and(|key| self.offered_account().is_none_or(|new| new == key))
+    }
+
     /// Whether the local user has rejected the key in use.
     pub fn is_account_rejected(&self) -> bool {
         self.rejected().is_some_and(|key| self.account() == Some(key))

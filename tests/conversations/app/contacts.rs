@@ -106,6 +106,7 @@ impl World {
                 Err(Error::KeysUnavailable(Reason::Undecided)) => Ok(true),
                 // A block hides whether a key is undecided, and to accept it ends its verification.
                 Err(Error::KeysUnavailable(Reason::Blocked)) => Ok(!has_verified),
+                _ if messenger.contact(peer).await?.is_rejected => Ok(true),
                 devices => {
                     Ok(devices?.iter().any(|device| device.unusable == Some(Reason::Undecided)))
                 }

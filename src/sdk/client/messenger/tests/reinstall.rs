@@ -205,3 +205,24 @@ async fn a_new_laptop_gets_its_contacts_without_any_wait() {
     world.settle(&[&laptop, &bob]).await;
     assert!(read(&bob).await.contains(&"alice: from the laptop".to_owned()));
 }
+
+#[tokio::test]
+async fn a_rejected_key_does_not_hide_that_the_next_one_cannot_be_looked_up() {
+    let world = World::new();
+    let (alice, _lost) = world.conversation().await;
+    reinstall(&world, "bob/9").await;
+    alice.devices("bob").await.unwrap();
+    let alice = world.without_fallback(alice).await;
+    let phone = reinstall(&world, "bob/2").await;
+    world.pass(DAY);
+
+    assert_eq!(world.write(&alice, "bob", "one").await, unsent("bob", Reason::Undecided));
+    alice.resolve(&last_event(&alice).await, TrustDecision::Reject).await.unwrap();
+    assert_eq!(world.write(&alice, "bob", "two").await, unsent("bob", Reason::AccessKeyRefused));
+
+    alice.allow_identified_lookup("bob").await.unwrap();
+    assert_eq!(world.write(&alice, "bob", "three").await, unsent("bob", Reason::Undecided));
+    accept_new_key(&alice).await;
+    world.settle(&[&alice, &phone]).await;
+    assert_eq!(read(&phone).await, ["alice: one", "alice: two", "alice: three"]);
+}
