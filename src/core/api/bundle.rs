@@ -91,10 +91,9 @@ pub struct Fetched {
     /// current signed prekeys. It leaves out devices that were removed since, so `bundles` may be
     /// empty.
     pub repeated: bool,
-    /// Set only if the request has `allow=stale` and no quorum was reachable, so that the reply may
-    /// be stale. It is the time at which
-    /// the replica was last known to be up to date, or 0 if its node has not heard from a leader
-    /// since it started.
+    /// Set only if the request has `allow=stale`, and no quorum was reachable or the cluster is
+    /// fenced. It is the time at which the replica was last known to be up to date, or 0 if its
+    /// node has not heard from a leader since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<TimestampMs>,
 }
