@@ -6,6 +6,7 @@ use std::{fs, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path};
 
 use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use ed25519_dalek::SigningKey;
 use oncekey_http::file;
 use serde::{Deserialize, Serialize};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
@@ -14,6 +15,9 @@ use zeroize::{ZeroizeOnDrop, Zeroizing};
 struct PrivateKey {
     kty: String,
     crv: String,
+    /// The public key, which other programs require. It follows from `d`, so it is never read.
+    #[serde(skip_deserializing)]
+    x: String,
     d: String,
 }
 
@@ -29,6 +33,7 @@ pub fn create(path: &Path) -> Result<Zeroizing<[u8; 32]>> {
     let private = PrivateKey {
         kty: "OKP".to_owned(),
         crv: "Ed25519".to_owned(),
+        x: URL_SAFE_NO_PAD.encode(SigningKey::from_bytes(&seed).verifying_key()),
         d: URL_SAFE_NO_PAD.encode(*seed),
     };
     let private = Zeroizing::new(serde_json::to_vec(&private)?);

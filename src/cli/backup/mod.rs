@@ -5,9 +5,9 @@ pub(crate) mod export;
 pub(crate) mod restore;
 mod view;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueHint};
 use oncekey_admin::{
     backup::{self, Location, NextBackup, ReadFrom},
@@ -81,7 +81,8 @@ enum Command {
     /// to the devices (`oncekey device new --operator-key`, or `HttpConfig::with_operator_key` of
     /// the client library).
     Key {
-        /// File to write the private key to. It must not exist yet.
+        /// File to write the private key to. If it exists, the command prints that key's public
+        /// key, and fails.
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: PathBuf,
     },
@@ -105,10 +106,7 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
 
     match &arguments.command {
         None => take_backup(arguments).await?,
-        Some(Command::Key { out }) => {
-            let key = OperatorKeyPair::from_seed(&*key_file::create(out)?);
-            output::line(ByteString(key.public().as_bytes().to_vec()).to_text());
-        }
+        Some(Command::Key { out }) => create_key(out)?,
         Some(Command::Verify { location, operator, key }) => {
             let operator_key = operator.or_from(key)?;
             let location = backup::newest(Location::open(location)?, &operator_key).await?;
@@ -119,6 +117,21 @@ pub(crate) async fn backup(arguments: &Backup) -> Result<()> {
             output::line("the backup is complete and signed with this key");
         }
     }
+    Ok(())
+}
+
+fn create_key(file: &Path) -> Result<()> {
+    let existed = file.exists();
+    let seed = if existed { key_file::open(file)? } else { key_file::create(file)? };
+
+    // The shell has already emptied the file that gets the output, so print an old key's too.
+    let key = OperatorKeyPair::from_seed(&seed);
+    output::line(ByteString(key.public().as_bytes().to_vec()).to_text());
+    ensure!(
+        !existed,
+        "{} already has a key, whose public key was printed; for a new key, name another file",
+        file.display()
+    );
     Ok(())
 }
 

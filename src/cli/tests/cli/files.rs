@@ -66,6 +66,23 @@ impl Folder {
     }
 }
 
+fn member<'a>(jwk: &'a str, name: &str) -> &'a str {
+    jwk.split('"').skip_while(|word| *word != name).nth(2).expect("the key has that member")
+}
+
+#[test]
+fn the_public_key_of_an_operator_key_can_be_printed_again() {
+    let folder = Folder::empty();
+    let create = "backup key --out operator.jwk";
+    let public = folder.run(create, 0);
+    let jwk = folder.load("operator.jwk");
+    assert_eq!(member(&jwk, "x"), public.trim());
+
+    let oncekey = env!("CARGO_BIN_EXE_oncekey");
+    folder.shell(&format!("if '{oncekey}' {create} > operator.pub; then exit 1; fi"));
+    assert_eq!((folder.load("operator.pub"), folder.load("operator.jwk")), (public, jwk));
+}
+
 #[test]
 fn files_from_windows_and_from_vaults_read_like_clean_ones() {
     let folder = Folder::of_a_node();
@@ -99,7 +116,7 @@ fn files_from_windows_and_from_vaults_read_like_clean_ones() {
 fn no_error_quotes_a_secret_that_is_in_the_wrong_place() {
     let folder = Folder::of_a_node();
     let jwk = folder.load("operator.jwk");
-    let secret = jwk.split('"').max_by_key(|word| word.len()).expect("a key");
+    let secret = member(&jwk, "d");
     let pem = format!("-----BEGIN PRIVATE KEY----- {secret} -----END PRIVATE KEY-----");
     folder.save("flat.pem", &pem);
     folder.save("quoted.jwk", format!("{jwk:?}"));
