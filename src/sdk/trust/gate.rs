@@ -284,7 +284,7 @@ impl Gate {
 
     fn is_unlisted(&self, peer: &PeerDevice) -> bool {
         self.check_listed(peer.device, peer.fingerprint()) == Err(Reason::NotListed)
-            || self.list().is_some_and(|list| list.has_departed(peer.device, &peer.identity))
+            || self.has_departed(peer)
     }
 
     /// Whether a request about the user may carry this device's token, which identifies the caller.

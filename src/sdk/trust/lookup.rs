@@ -107,8 +107,7 @@ impl Access {
     /// without any key asks with its token. But it gets the lowest rank, so that it displaces no
     /// key that works.
     pub(crate) fn to_sync(&self) -> Option<SharedAccessKey> {
-        let lowest = |key| SharedAccessKey { key, list: Seq(0), version: 0 };
-        self.usable().or(self.key().map(lowest))
+        self.usable().or(self.key().map(lowest_rank))
     }
 
     pub(crate) fn is_older_than(&self, new: SharedAccessKey) -> bool {
@@ -127,6 +126,11 @@ impl Access {
             }
         }
     }
+}
+
+/// Ranks `key` so that any key from a listed device replaces it.
+pub(crate) fn lowest_rank(key: AccessKey) -> SharedAccessKey {
+    SharedAccessKey { key, list: Seq(0), version: 0 }
 }
 
 /// When a series of failed requests began, and when to try again.

@@ -374,6 +374,11 @@ impl TrustRecord {
         self.list().filter(|list| list.has_current(peer.device, &peer.identity))
     }
 
+    /// Whether the pinned list names `peer` as departed.
+    pub(crate) fn has_departed(&self, peer: &PeerDevice) -> bool {
+        self.list().is_some_and(|list| list.has_departed(peer.device, &peer.identity))
+    }
+
     /// The listed devices that have not logged out.
     pub fn devices_in_use(&self) -> Vec<PeerDevice> {
         self.devices().into_iter().filter(|peer| !self.is_logged_out(peer.device)).collect()

@@ -28,7 +28,7 @@ use crate::{
     events::{Cause, LogConflict},
     evidence::{LookupFailure, Policy, Refusal},
     log::{self, LogCheck, LogStatus, Unconfirmed, is_day_over},
-    lookup::{Access, Backoff, Lookup, Via},
+    lookup::{Access, Backoff, Lookup, Via, lowest_rank},
     protocol::{DeviceListRefused, PinnedDeviceList, Reason},
     record::{Failure, Offer},
     statements::{Basis, Choice, HybridClock, ListPosition},
@@ -332,9 +332,15 @@ impl Transition<'_> {
             // The key came from an envelope. Servers could forge an envelope with an access key
             // that they give to nobody else, and then recognize this device's anonymous requests by
             // that key. So store the key only if the envelope's sender is on the pinned list.
-            Via::EnvelopeKey(held) => {
-                record.list_with(&held.sender).map(|list| held.key.no_later_than(list.seq()))
-            }
+            Via::EnvelopeKey(held) => match record.list_with(&held.sender) {
+                Some(list) => Some(held.key.no_later_than(list.seq())),
+                // A departed device's message makes its user known, and without any key the next
+                // request would carry the token.
+                None if record.access.shared.is_none() && record.has_departed(&held.sender) => {
+                    Some(lowest_rank(held.key.key))
+                }
+                None => None,
+            },
         };
 
         if accepted.is_some() {

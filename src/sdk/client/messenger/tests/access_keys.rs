@@ -479,3 +479,23 @@ async fn a_contact_code_works_after_the_only_device_with_the_new_access_key_has_
     introduce(&alice, &bob).await;
     assert_eq!(world.write(&alice, "bob", "hello").await, []);
 }
+
+#[tokio::test]
+async fn a_first_message_from_a_device_that_has_left_causes_no_identified_lookup() {
+    let world = World::new();
+    let alice = world.without_fallback(world.first("alice/1").await).await;
+    let phone = world.first("bob/1").await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    world.write(&laptop, "alice", "hello").await;
+    world.post(&laptop).await;
+    laptop.log_out().await.unwrap();
+    world.settle(&[&laptop, &phone]).await;
+
+    let reading = async {
+        world.collect(&alice).await;
+        world.pass(DAY);
+        alice.devices("bob").await.unwrap();
+    };
+    assert_eq!(identified_requests(&world, "bob", reading).await, 0);
+    assert!(read(&alice).await.concat().contains("hello"));
+}
