@@ -137,8 +137,6 @@ pub(crate) struct Relation {
     /// The servers have shown false keys that a device may trust on first use.
     pub(crate) may_be_deceived: bool,
     pub(crate) has_accepted_false_keys: bool,
-    /// A stolen device of the user has scanned the code of an impostor.
-    pub(crate) has_thief_scanned_impostor: bool,
     /// The user has accepted or rejected a changed account key.
     pub(crate) has_resolved: bool,
     pub(crate) has_verified: bool,

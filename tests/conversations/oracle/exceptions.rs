@@ -105,9 +105,8 @@ impl World {
             is_for_other_owner && self.ledger.erasures.contains_key(recipient.user);
         let relation = self.ledger.relation(sender.user, recipient.user);
         let had_true_key = written.account_keys.contains_key(recipient.user);
-        let may_be_deceived = relation.may_be_deceived || relation.has_thief_scanned_impostor;
         let was_written_for_false_keys = is_for_other_owner
-            && ((may_be_deceived && !had_true_key) || relation.has_accepted_false_keys);
+            && ((relation.may_be_deceived && !had_true_key) || relation.has_accepted_false_keys);
 
         if written.cancelled_for.contains(recipient.user) {
             Some(Exception::Cancelled)

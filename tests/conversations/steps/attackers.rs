@@ -203,7 +203,6 @@ async fn misuse(world: &mut World, stolen: Id, other: Id) {
             world.ledger.causes.insert((peer, Cause::Attack));
             // To verify false keys is to reject the true ones.
             world.note_decision(stolen, peer, TrustDecision::Reject);
-            world.ledger.relation_mut(world.user(stolen), peer).has_thief_scanned_impostor = true;
             world.scan(stolen, impostor).await;
             world.faults.servers = before;
         }
