@@ -3,7 +3,7 @@
 //! Nothing is repaired before the verdict: devices come online, users accept true account keys, and
 //! time passes.
 
-use oncekey_client::{Error, Preset, Reason, Received, Verification};
+use oncekey_client::{Error, Lookups, Preset, Reason, Received, Verification};
 
 use crate::{
     clock::{DAY, HOUR, MINUTE},
@@ -107,8 +107,15 @@ impl World {
     /// Whether a device says that it cannot look `peer` up. The threat model names this limit of
     /// devices without the fallback to their token.
     async fn is_refused(&self, id: Id, peer: &str) -> bool {
+        // To ask for the devices of a stranger would be to allow an identified lookup.
+        let messenger = self.messenger(id);
+        let contact = messenger.contact(peer).await.unwrap();
+        if contact.verification.is_none() && contact.lookups == Lookups::Identified {
+            return self.installs[id].memory.refused_keys.contains(peer);
+        }
+
         let refused = Reason::AccessKeyRefused;
-        match self.messenger(id).devices(peer).await {
+        match messenger.devices(peer).await {
             Ok(devices) => devices.iter().any(|device| device.unusable == Some(refused)),
             Err(error) => matches!(error, Error::KeysUnavailable(reason) if reason == refused),
         }

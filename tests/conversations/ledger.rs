@@ -166,6 +166,8 @@ pub(crate) struct Memory {
     pub(crate) key_changes: BTreeMap<User, TimestampMs>,
     /// When its user has last accepted an account key on it.
     pub(crate) accepted: BTreeMap<User, TimestampMs>,
+    /// The users of whom the servers have refused it an access key.
+    pub(crate) refused_keys: BTreeSet<String>,
     /// The users whose false keys it has used.
     pub(crate) deceived_about: BTreeSet<User>,
     pub(crate) known_removed: BTreeSet<Id>,

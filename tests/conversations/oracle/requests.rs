@@ -34,6 +34,7 @@ impl World {
             return;
         }
         self.note_lie(id, traffic);
+        self.installs[id].memory.refused_keys.extend(traffic.refused_keys.iter().cloned());
         let user = self.user(id);
         let may_fall_back = self.installs[id].preset.config().token_fallback;
         for peer in USERS.into_iter().chain([UNKNOWN_SENDER]).filter(|peer| *peer != user) {
