@@ -32,10 +32,14 @@ pub(crate) fn secret(bytes: &[u8; 32]) -> StoreSecret {
     StoreSecret::Key(StoreKey::from_bytes(bytes))
 }
 
+pub(crate) async fn export_of(messenger: &Messenger) -> Export {
+    let backup = messenger.backup(secret(&BACKUP_SECRET)).await.unwrap();
+    Export::from_bytes(&backup, &secret(&BACKUP_SECRET)).unwrap()
+}
+
 /// Takes the private keys out of a backup, so that the test can open every envelope.
 pub(crate) async fn keys_of(messenger: &Messenger) -> Device {
-    let backup = messenger.backup(secret(&BACKUP_SECRET)).await.unwrap();
-    Export::from_bytes(&backup, &secret(&BACKUP_SECRET)).unwrap().device
+    export_of(messenger).await.device
 }
 
 impl World {

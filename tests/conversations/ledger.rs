@@ -207,6 +207,9 @@ pub(crate) struct Written {
     pub(crate) readers: BTreeSet<Id>,
     /// The true account keys of the recipients whom its sender had pinned when it was written.
     pub(crate) account_keys: BTreeMap<User, AccountPublic>,
+    /// The recipients of whom its sender knew nothing but an impostor's key. Their true accounts
+    /// look like the next owner of the name, so they must not get it.
+    pub(crate) for_impostors: BTreeSet<User>,
     /// The recipients for whom its sender has withdrawn it, with `cancel` or `forget`.
     pub(crate) cancelled_for: BTreeSet<User>,
     /// It is owed to each device that its recipients and its sender had when `send` took it.

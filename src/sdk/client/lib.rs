@@ -154,7 +154,7 @@ pub mod internal {
     };
     #[cfg(not(target_family = "wasm"))]
     pub use oncekey_http::{Connector, runtime::run_blocking_work_inline};
-    pub use oncekey_trust::protocol::ListChange;
+    pub use oncekey_trust::protocol::{Fingerprint, ListChange};
 
     pub use crate::protocol::{
         Device, DeviceState, PoolRefill, PreparedWrite, Refill, Registration, Signing,

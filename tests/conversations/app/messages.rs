@@ -30,6 +30,7 @@ impl World {
             sent_to: BTreeSet::new(),
             readers: BTreeSet::new(),
             account_keys: self.pinned_account_keys(from),
+            for_impostors: BTreeSet::new(),
             cancelled_for: BTreeSet::new(),
             deliveries: BTreeMap::new(),
         };
@@ -56,6 +57,7 @@ impl World {
         if self.chance(self.faults.interruptions) {
             self.call(from, &format!("sends {id} again"), send).await;
         }
+        self.ledger.message_mut(&id).for_impostors = self.known_only_as_impostors(from, to).await;
         self.expect_delivery(&id);
         (id, unsent)
     }

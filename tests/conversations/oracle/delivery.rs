@@ -6,7 +6,7 @@ use oncekey_client::{FormerDeviceMessage, Item, Message, UserId};
 
 use super::{Exception, Owed};
 use crate::{
-    ledger::{Cause, Delivery, Id, Posted, ShownTrust, User},
+    ledger::{Cause, Delivery, Id, Posted, ShownTrust, User, Written},
     packet::Body,
     world::{Owner, UNKNOWN_SENDER, World},
 };
@@ -22,7 +22,8 @@ impl World {
         self.installs[from].memory.written.insert(message.to_owned());
         for id in self.honest().into_iter().filter(|id| *id != from) {
             let user = self.user(id);
-            if user == self.user(from) || self.ledger.messages[message].to.contains(user) {
+            let Written { to, for_impostors, .. } = &self.ledger.messages[message];
+            if user == self.user(from) || (to.contains(user) && !for_impostors.contains(user)) {
                 let is_blocked_by_sender = self.known_block(from, user).is_blocked;
                 let delivery = Delivery { is_blocked_by_sender, ..Delivery::default() };
                 self.ledger.message_mut(message).deliveries.insert(id, delivery);

@@ -82,6 +82,10 @@ impl World {
             );
         }
 
+        if written.for_impostors.contains(peer) && self.installs[to].owner != Owner::Impostor {
+            self.violation(from, &format!("sends a message to an unrelated account: {message}"));
+        }
+
         let key = self.account_key_of(to);
         let has_reached_key =
             written.readers.iter().any(|other| self.account_key_of(*other) == key);

@@ -1,14 +1,19 @@
 //! Whose keys a device may use.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use oncekey_client::{
     ContactCode, ContactInfo, SafetyNumber, TrustDecision, TrustEventKind, Verification,
+    internal::Fingerprint,
 };
 use oncekey_types::TimestampMs;
 use oncekey_x3dh::keys::AccountPublic;
 
 use crate::{
+    calls::export_of,
     clock::MINUTE,
     ledger::{Acceptance, Id, Memory, ShownTrust, User},
     servers::Log,
@@ -168,6 +173,35 @@ impl World {
         let is_true =
             |user: &&User| !self.ledger.relation(self.user(id), user).has_accepted_false_keys;
         self.installs[id].memory.pinned.iter().filter(is_true).filter_map(key).collect()
+    }
+
+    /// Those of the `peers` for whom `id` uses an impostor's key, and remembers no true device.
+    pub(crate) async fn known_only_as_impostors(&self, id: Id, peers: &[User]) -> BTreeSet<User> {
+        let impostors = self.select(|install| install.owner == Owner::Impostor);
+        if impostors.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let records = export_of(&self.messenger(id)).await.trust;
+        let is_only_impostor = |peer: &User| {
+            let Some(record) = records.iter().find(|record| record.user().as_str() == *peer) else {
+                return false;
+            };
+            let is_in_use = |key| record.account().is_some_and(|account| Some(account) == key);
+            let remembers_true_device = self.installs.iter().any(|install| {
+                let identity = Fingerprint::of(install.keys.identity().public());
+                install.owner != Owner::Impostor
+                    && record.departure_of(install.address.device(), identity).is_some()
+            });
+            impostors.iter().any(|impostor| is_in_use(self.account_key_of(*impostor)))
+                && !remembers_true_device
+        };
+        peers
+            .iter()
+            .copied()
+            .filter(|peer| *peer != self.user(id))
+            .filter(is_only_impostor)
+            .collect()
     }
 
     pub(crate) fn check_contact_code(&self, id: Id, code: &ContactCode) {

@@ -57,7 +57,9 @@ pub struct Export {
     pub(crate) highest_signed_prekey: SignedPreKeyId,
     /// Highest one-time prekey id that the device has created or skipped.
     pub(crate) highest_one_time_prekey: OneTimePreKeyId,
-    pub(crate) trust: Vec<TrustRecord>,
+    /// What the device trusts about each user.
+    #[doc(hidden)]
+    pub trust: Vec<TrustRecord>,
     pub(crate) own: OwnState,
     pub(crate) tombstones: Vec<Tombstone>,
     pub(crate) conversations: Vec<(UserId, Conversation)>,
