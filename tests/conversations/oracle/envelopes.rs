@@ -233,9 +233,13 @@ impl World {
     /// The receipt of a departed device confirms nothing, since a thief may have sent it. So the next
     /// one takes its place, unless the sender has reported the message as delivered.
     fn note_receipts(&mut self, envelope: usize, reply: &Posted, received: Received) {
-        let Body::Reply { receipts, .. } = &reply.packet.body else { return };
-        let user = self.user(reply.from);
         let is_taken = received == Received::Decrypted;
+        let receipts = match &reply.packet.body {
+            Body::Reply { receipts, .. } => receipts.clone(),
+            Body::Message { .. } if is_taken => self.repeated_receipts(envelope),
+            _ => return,
+        };
+        let user = self.user(reply.from);
         let may_be_void = !is_taken && !self.installs[reply.from].is_current();
         let receipt = Receipt { list: reply.packet.list, envelope, is_taken, may_be_void };
         let reports = &self.installs[reply.to].screen.delivered;
@@ -256,6 +260,20 @@ impl World {
                 }
             }
         }
+    }
+
+    /// A message repeats its sender's earlier receipts inside the ratchet, where the test cannot see
+    /// them. It may overtake them, and is then the first receipt.
+    fn repeated_receipts(&self, envelope: usize) -> Vec<MessageId> {
+        let Posted { from, to, .. } = self.ledger.envelopes[envelope];
+        let earlier = self.ledger.envelopes[..envelope].iter();
+        let replies = earlier.filter_map(|posted| match &posted.packet.body {
+            Body::Reply { receipts, .. } if (posted.from, posted.to) == (from, to) => {
+                Some(receipts)
+            }
+            _ => None,
+        });
+        replies.flatten().copied().collect()
     }
 
     pub(crate) fn note_held(&mut self, id: Id, number: usize) {
