@@ -18,7 +18,7 @@ use oncekey_x3dh::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    events::{Cause, EventFilter, Events, TrustEvent},
+    events::{Cause, EventFilter, Events, TrustEvent, TrustEventKind},
     former::{Departure, FormerDevice, Logout},
     log::{LogCheck, LogStatus},
     lookup::{Access, Backoff, Baseline, Lookups},
@@ -212,9 +212,12 @@ impl TrustRecord {
         self.was_contacted() && !self.is_blocked()
     }
 
-    /// The events for the application. Those of a blocked user wait until the block ends.
+    /// The events for the application. Those that a blocked user can cause wait until the block
+    /// ends.
     pub fn events(&self, filter: EventFilter) -> Vec<TrustEvent> {
-        let stored = self.events.matching(filter).filter(|_| !self.is_blocked());
+        let is_shown =
+            |cause: &Cause| !self.is_blocked() || cause.kind() == TrustEventKind::TrustRevised;
+        let stored = self.events.matching(filter).filter(|event| is_shown(&event.cause));
         let events = stored.map(|event| TrustEvent {
             user: self.user.clone(),
             kind: event.cause.kind(),

@@ -7,9 +7,9 @@ use oncekey_trust::protocol::{
 use oncekey_types::{AccessKey, DeviceId, Seq};
 use oncekey_x3dh::envelope;
 
-use super::world::{App, DAY, HOUR, World, read, restore_backup, store_secret, unsent};
+use super::world::{App, DAY, HOUR, World, introduce, read, restore_backup, store_secret, unsent};
 use crate::{
-    Reason, Received,
+    Reason, Received, TrustEventKind,
     flows::os_random,
     protocol::{
         Device,
@@ -238,6 +238,24 @@ async fn a_block_stops_messages_and_receipts_on_all_devices_until_it_ends() {
 
     phone.remove_device(2).await.unwrap();
     assert!(!phone.contact("alice").await.unwrap().is_blocked);
+}
+
+#[tokio::test]
+async fn a_block_does_not_hide_that_a_verification_has_gone_with_its_device() {
+    let world = World::new();
+    let (eve, phone) = world.conversation().await;
+    let laptop = world.pair(&phone, "bob/2").await;
+    introduce(&laptop, &eve).await;
+    world.settle(&[&laptop, &phone]).await;
+    phone.block("alice").await.unwrap();
+
+    phone.remove_device(2).await.unwrap();
+    let mut events = phone.trust_events().await.unwrap();
+    events.retain(|event| event.user.as_str() == "alice");
+    assert_eq!(
+        Vec::from_iter(events.iter().map(|event| &event.kind)),
+        [&TrustEventKind::TrustRevised]
+    );
 }
 
 #[tokio::test]
