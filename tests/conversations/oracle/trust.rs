@@ -190,8 +190,10 @@ impl World {
             let is_in_use = |key| record.account().is_some_and(|account| Some(account) == key);
             let remembers_true_device = self.installs.iter().any(|install| {
                 let identity = Fingerprint::of(install.keys.identity().public());
-                install.owner != Owner::Impostor
-                    && record.departure_of(install.address.device(), identity).is_some()
+                // An impostor can put a true device on his own list.
+                let is_known = record.fingerprints().contains(&identity)
+                    || record.departure_of(install.address.device(), identity).is_some();
+                install.owner != Owner::Impostor && is_known
             });
             impostors.iter().any(|impostor| is_in_use(self.account_key_of(*impostor)))
                 && !remembers_true_device
