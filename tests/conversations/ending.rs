@@ -107,7 +107,7 @@ impl World {
     /// Whether a device says that it cannot look `peer` up. The threat model names this limit of
     /// devices without the fallback to their token.
     async fn is_refused(&self, id: Id, peer: &str) -> bool {
-        // Calling `devices` for a stranger would allow an identified lookup.
+        // For a user without a known access key, `devices` would send the token.
         let messenger = self.messenger(id);
         let contact = messenger.contact(peer).await.unwrap();
         if contact.verification.is_none() && contact.lookups == Lookups::Identified {
